@@ -121,10 +121,14 @@ def test_booking_in_one_transaction_passes_and_leaves_no_profile_function(databa
     assert sys.getprofile() is None
 
 
-@pytest.mark.parametrize("credit", [credit_in_two_transactions, credit_and_swallow_errors])
-def test_booking_that_a_failed_statement_loses_is_found(database, credit):
+@pytest.mark.parametrize(
+    ("credit", "remedy"),
+    [(credit_in_two_transactions, "one transaction"), (credit_and_swallow_errors, "Re-raise")],
+)
+def test_booking_that_a_failed_statement_loses_is_found(database, credit, remedy):
     with pytest.raises(
-        UnsafeHandler, match=r"(?s)books that differ.*database\..* in book raises OperationalError"
+        UnsafeHandler,
+        match=rf"(?s)books that differ.*{remedy}.*database\..* in book raises OperationalError",
     ):
         check(database, credit)
 

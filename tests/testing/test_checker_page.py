@@ -26,9 +26,14 @@ def run_test(program: str, address: str) -> None:
 def test_handler_on_the_page_fails_with_the_story_on_the_page(production: str) -> None:
     with pytest.raises(UnsafeHandler) as raised:
         run_test(PROGRAM, production)
-    assert str(raised.value) == STORY
+    problem, first_number, steps = STORY.partition("\n  1. ")  # the page wraps the first line
+    assert str(raised.value) == problem.replace("\n", " ") + first_number + steps
 
 
 def test_handler_on_the_page_passes_with_the_correction(production: str) -> None:
-    (correction,) = re.findall(r"Add `(.*?)` to the condition", PAGE)
-    run_test(PROGRAM.replace("holdfast.Paid):", f"holdfast.Paid) {correction}:"), production)
+    ((wrong, right),) = re.findall(r"Replace `(.*?)` with `(.*?)`", PAGE)
+    run_test(PROGRAM.replace(wrong, right), production)
+
+
+def test_handler_on_the_page_passes_if_it_never_resends(production: str) -> None:
+    run_test(PROGRAM.replace("resend_for=3600", "resend_for=0"), production)

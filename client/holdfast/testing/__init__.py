@@ -8,11 +8,11 @@
 
 The fixture comes with the installation (pytest finds it by itself); `Cluster` works without pytest too. Clients, sessions,
 leases, tokens, queues and retries are the real ones; only the network and the time are simulated. `check_handler` uses such a
-cluster to fail a payment handler at every point.
+cluster to test a payment handler with crashes, timeouts, late requests and duplicates.
 """
 
+from holdfast.testing.checker.findings import UnsafeHandler
 from holdfast.testing.checker.search import check_handler
-from holdfast.testing.checker.story import UnsafeHandler
 from holdfast.testing.clock import VirtualClock, VirtualTime
 from holdfast.testing.cluster import Cluster
 

@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import ast
 import copy
+import inspect
 import re
 import textwrap
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from types import CodeType
+
+ROOT = Path(__file__).parents[3]
 
 SUPPLIED = frozenset({"hf", "ledger", "provider", "Session", "ADDRESS"})
 """Names that the test defines in place of the page."""
@@ -89,12 +93,52 @@ class FailurePointInserter(ast.NodeTransformer):
         return [node, ast.Expr(call)]
 
 
-def find_handlers(page: str, markdown: str) -> list[Handler]:
-    """Return the payment handlers of a Markdown page. Fail if code moves money outside a function that can be tested."""
+def call(function: Any, values: dict[str, Any], caller: Any = None) -> Any:
+    """Call a function, or else `caller`, with those of `values` that the function takes."""
+    parameters = inspect.signature(function).parameters
+    return (caller or function)(**{name: values[name] for name in parameters if name in values})
+
+
+def read_pages() -> dict[str, str]:
+    """Return the text of each Markdown file that has Python code, by its path."""
+    return {
+        str(path.relative_to(ROOT)): text
+        for pattern in ("*.md", "docs/**/*.md", "examples/**/*.md")
+        for path in sorted(ROOT.glob(pattern))
+        if "node_modules" not in path.parts
+        and "```py" in (text := path.read_text(encoding="utf-8"))
+    }
+
+
+def parse_page(page: str, markdown: str) -> list[ast.stmt]:
+    """Return the top-level statements of all Python blocks of a page."""
     statements: list[ast.stmt] = []
     for block in BLOCK.finditer(markdown):
         padding = "\n" * markdown.count("\n", 0, block.start(1))
         statements += ast.parse(padding + textwrap.dedent(block[1]), page).body
+    return statements
+
+
+def list_payment_handlers(page: str, markdown: str) -> list[str]:
+    """Return for each use of the `payment` decorator on a page the name that its top-level statement defines."""
+    return [
+        ", ".join(defined_by(statement))
+        for statement in parse_page(page, markdown)
+        for node in ast.walk(statement)
+        if declares_payment(node)
+    ]
+
+
+def declares_payment(node: ast.AST) -> bool:
+    if not isinstance(node, ast.Call):
+        return False
+    name = ast.unparse(node.func)
+    return name.endswith(".payment") and name != "ledger.payment"
+
+
+def find_handlers(page: str, markdown: str) -> list[Handler]:
+    """Return the payment handlers of a Markdown page. Fail if code moves money outside a function that can be tested."""
+    statements = parse_page(page, markdown)
     handlers = []
     for index, statement in enumerate(statements):
         if not any(map(moves_money, ast.walk(statement))):

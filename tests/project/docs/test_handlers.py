@@ -9,16 +9,14 @@ and run automatically (`page_handlers.py`).
 from __future__ import annotations
 
 import asyncio
-import inspect
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
-from page_handlers import Handler, find_handlers
+from page_handlers import Handler, call, find_handlers, read_pages
 from sqlalchemy import StaticPool, create_engine
 from sqlalchemy import text as sql_text
 from sqlalchemy.orm import Session, scoped_session
@@ -27,13 +25,7 @@ import holdfast
 from holdfast_ledger import Ledger, RefundRefused
 from kit.providers import AsyncPaymentProvider, PaymentProvider
 
-ROOT = Path(__file__).parents[3]
-PAGES = {
-    str(path.relative_to(ROOT)): text
-    for pattern in ("*.md", "docs/**/*.md", "examples/**/*.md")
-    for path in sorted(ROOT.glob(pattern))
-    if "node_modules" not in path.parts and "```py" in (text := path.read_text(encoding="utf-8"))
-}
+PAGES = read_pages()
 del PAGES["docs/guide/checking-a-handler.md"]  # wrong on purpose; tests/testing runs it
 del PAGES["docs/guide/checkout.md"]  # needs Oscar; tests/project/examples/checkout runs it
 WITH_HANDLERS = {
@@ -207,12 +199,6 @@ class Trial:
         for fields in ({"refund_id": "reversed"}, {"refund_id": "large", "amount": AMOUNT + 1}):
             self.deliver_until_decided(order | fields, None)
             assert not self.provider.transfers, f"paid although refused: {self.handler}, {fields}"
-
-
-def call(function: Any, values: dict[str, Any], caller: Any = None) -> Any:
-    """Call a function, or else `caller`, with those of `values` that the function takes."""
-    parameters = inspect.signature(function).parameters
-    return (caller or function)(**{name: values[name] for name in parameters if name in values})
 
 
 def check(handler: Handler, failure: str) -> None:

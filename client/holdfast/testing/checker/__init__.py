@@ -2,5 +2,6 @@
 
 `search.py` chooses the scenarios, and `story.py` runs and checks one scenario. `worker.py` runs the handler for one step,
 `delivery.py` injects that step's fault, and `watching.py` intercepts the handler's calls to the user's fakes.
-`neighbours.py` tests `find` with a second order.
+`neighbours.py` tests `find` with a second order. `evidence.py` records what the handler did, and `remedies.py` derives from
+that the advice of a finding (`findings.py`).
 """

@@ -72,8 +72,8 @@ class Observer(Protocol):
     def note_effects(self, point: Point | None, *, reads_books: bool) -> None:
         """Record how the call at `point` changed charges and bookings. If `point` is None, record changes between calls."""
 
-    def note_booking(self, outcome: object) -> None:
-        """Record that the handler's `book` callback is being called with `outcome`."""
+    def note_start(self, name: str, outcome: object) -> None:
+        """Record that the handler's function `name` begins. `outcome` is the argument of `book`."""
 
     async def note_return(self, point: Point, result: object) -> None:
         """Record that the handler's function at `point` has returned `result`."""

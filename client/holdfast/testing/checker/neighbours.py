@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast.payments.outcomes import Outcome
-from holdfast.testing.checker.story import Story, UnsafeHandler
+from holdfast.testing.checker.findings import UnsafeHandler
+from holdfast.testing.checker.story import Story
 from holdfast.testing.checker.worker import resolve
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.testing.checker.story import Shop
+    from holdfast.testing.checker.shop import Shop
     from holdfast.testing.checker.worker import Arguments, Worker
 
 _SHARED_NAME: Final = re.compile(

@@ -15,17 +15,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from holdfast.payments.outcomes import Unknown
 from holdfast.testing.checker.delivery import Fault
+from holdfast.testing.checker.findings import UnsafeHandler
 from holdfast.testing.checker.neighbours import check_neighbours
-from holdfast.testing.checker.story import (
-    DAYS,
-    HOURS,
-    SOON,
-    ImpossibleStory,
-    Move,
-    Shop,
-    Story,
-    UnsafeHandler,
-)
+from holdfast.testing.checker.shop import Shop
+from holdfast.testing.checker.story import DAYS, HOURS, SOON, ImpossibleStory, Move, Story
 from holdfast.testing.checker.watching import (
     Watcher,
     find_errors,
@@ -56,7 +49,10 @@ def check_handler(
     pays: bool = True,
     errors: Sequence[Exception] = (),
 ) -> None:
-    """Fail a `payment` or `once` handler at every point, and check that money moves at most once and that the books agree.
+    """Test a `payment` or `once` handler with crashes, timeouts, late requests and duplicates.
+
+    Money must move at most once, and the books must agree with the provider. One check covers one behaviour of the fake
+    provider, and sees only the effects that `charges` and `bookings` return:
 
         check_handler(
             collect, lambda handler: handler(order), provider=fake, reset=reset,
@@ -78,7 +74,8 @@ def check_handler(
         books: The object through which the handler books, such as a repository. Its methods are made to fail too, and its
             `rollback` is called after a kill. SQL statements fail even without it.
         later: What the fake does after some days: it decides or reverses a payment, or forgets its idempotency keys. Each function
-            of a list runs once in a scenario, in order, and only after the body has called the provider.
+            of a list runs once in a scenario, in order, and only after the body has called the provider. Several may run
+            between two lookups.
         pays: False if no money ever moves, because the fake declines this call.
         errors: Further exceptions with which the provider reports an unknown outcome. `TimeoutError` and `ConnectionResetError`
             are always tried, and so are the classes in the provider's module or package that have such a name. If an SDK has
@@ -224,7 +221,7 @@ class _Search:
         """Run each of `starts` with each possible next move. Return the scenarios, not yet run, that add a fault to that move."""
         with_second_fault: list[tuple[Move, ...]] = []
         for moves in starts:
-            for move in self._list_continuations(moves[-1].fault):
+            for move in (*self._list_continuations(moves[-1].fault), *self._list_gaps(moves)):
                 state = await self._play((*moves, move))
                 if state is not None:
                     faults = self._list_second_faults(move, state)
@@ -253,7 +250,8 @@ class _Search:
                 self.sdks = find_sdks(called, self._worker.function.body)
                 if state.points and all(each.name != BODY for each in state.points):
                     story.fail(
-                        "does not send a new payment; let find return None (recover: NOT_DONE) before the first request"
+                        "does not send a new payment",
+                        "Let find return None (recover: NOT_DONE) before the first request.",
                     )
                 await story.finish()
             except UnsafeHandler as failure:
@@ -331,6 +329,16 @@ class _Search:
             # Nothing can replace a lost record without a lookup, and `reconcile` does not know its key.
             if can_look and action != "reconcile":
                 yield from (Move(action, wait, loses_records=True) for wait in (SOON, DAYS))
+
+    def _list_gaps(self, moves: Sequence[Move]) -> Iterator[Move]:
+        """Yield the moves after `moves` before which the provider changes several times, so that the handler misses a status."""
+        if not self._worker.can_look:
+            return
+        changes_left = len(self._shop.later) - sum(each.wait == DAYS for each in moves)
+        for changes in range(2, changes_left + 1):
+            yield Move("settle", DAYS, changes=changes)
+            yield Move("settle", DAYS, changes=changes, loses_records=True)
+            yield Move("call", DAYS, changes=changes, loses_records=True)
 
     def _list_second_faults(self, move: Move, state: _State) -> Iterator[Fault]:
         """Yield the faults to try as a scenario's second fault, in the step `move`. Skip cases that one fault already covers."""

@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn
 
 from holdfast.errors import PayloadMismatch, Pending, ResultNotReadable, ResultNotStorable
 from holdfast.once.flow import NOT_DONE
 from holdfast.payments.outcomes import UNKNOWN, Declined, Outcome, Paid, Processing, Reversed
 from holdfast.testing.checker.delivery import Delivery, Fault, Killed, Point
+from holdfast.testing.checker.evidence import Evidence, Run
+from holdfast.testing.checker.findings import UnsafeHandler, describe
+from holdfast.testing.checker.remedies import Adviser
 from holdfast.testing.checker.worker import BODY, BOOK, resolve
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
+    from holdfast.testing.checker.shop import Shop
     from holdfast.testing.checker.worker import Action, Arguments, Worker
 
 SOON: Final = 120
@@ -28,37 +31,15 @@ DAYS: Final = 3 * 86_400
 MOVE_SECONDS_MAX: Final = 30.0
 """The real time after which an asynchronous handler is taken to hang."""
 
-VALUE_CHARACTERS_MAX: Final = 200
-"""The length of a result or error in a step: two lines of a terminal."""
-
 _WAITS: Final = {0: "", SOON: "2 minutes later, ", HOURS: "2 hours later, ", DAYS: "3 days later, "}
 _DEFECTS: Final = (
     TypeError, AttributeError, NameError, PayloadMismatch, ResultNotStorable, ResultNotReadable,
 )  # fmt: skip
 """Errors that no handler raises on purpose, and that no retry cures."""
 _DECLINE_WORDS: Final = re.compile("declin|fail|refus|reject|denied|unpaid|false", re.IGNORECASE)
-_DECLINE_REMEDY: Final = "decline only on a definite refusal, and let find return UNKNOWN if it cannot see a request that was sent"
 _FINAL_STATUS: Final = re.compile(
     r"\b(?:declined|failed|refused|rejected|denied|expired|canceled|cancelled|voided)\b"
 )
-
-
-class UnsafeHandler(AssertionError):
-    """`check_handler` has found a fault scenario in which the handler breaks a safety rule. Correct the handler.
-
-    Attributes:
-        problem: The rule that the handler has broken.
-        steps: The scenario, one sentence for each step.
-    """
-
-    def __init__(self, problem: str, steps: Sequence[str]) -> None:
-        super().__init__(problem, tuple(steps))
-        self.problem: str = problem
-        self.steps: tuple[str, ...] = tuple(steps)
-
-    def __str__(self) -> str:
-        lines = (f"  {number}. {step}" for number, step in enumerate(self.steps, 1))
-        return "\n".join((self.problem, *lines))
 
 
 class ImpossibleStory(Exception):
@@ -73,38 +54,8 @@ class Move(NamedTuple):
     fault: Fault | None = None
     loses_records: bool = False
     late_arrives: Literal["after_lookup", "after_move"] = "after_move"
-
-
-@dataclass
-class Shop:
-    """The callbacks that the user has passed to `check_handler`, and the observations that all scenarios share."""
-
-    reset: Callable[[], object]
-    charges: Callable[[], Any]
-    bookings: Callable[[], Any]
-    later: Sequence[Callable[[], object]]
-    roll_back: Callable[[], object]
-    pays: bool
-    returns_declines: bool | None = None
-    """Whether a `once` handler returns its declines. The first story decides."""
-    is_deciding: bool | None = None
-    """Whether the payment is still processing after a first call without faults."""
-    stays_processing: bool | None = None
-    """Whether the payment is still processing at the end of the story without faults."""
-    endings: set[object] = field(default_factory=set)
-    """The settled states from which a story has been played to its end. Others that reach one stop there."""
-    has_watched_lookup: bool = False
-    has_unwatched_lookup: bool = False
-    answer_kinds: set[type] = field(default_factory=set)
-    """The types of all that the lookup has returned."""
-
-    def read(self, name: str) -> list[object]:
-        """Call the user's `charges` or `bookings` callback, as selected by `name`, and return the result as a list."""
-        if not isinstance(entries := getattr(self, name)(), list | tuple):
-            raise TypeError(
-                f"{name} returned {entries!r}; return a list with one entry, such as the amount, for each payment"
-            )
-        return list(entries)
+    changes: int = 1
+    """How many functions of `later` run during a wait of `DAYS`, with no lookup between them."""
 
 
 class Story:
@@ -125,7 +76,9 @@ class Story:
         self._is_sent_after_later = False
         self._was_unbooked = False
         self._is_unfound = False  # hours after the latest request
-        self._problem: str | None = None  # seen during a move
+        self._problem: tuple[str, str] | None = None  # seen during a move, with its remedy
+        self._evidence = Evidence()
+        self._adviser = Adviser(worker, self._evidence)
         # Whether the provider has changed the charges, and no `settle` has asked since.
         self._has_news = False
         self._booked_at_kill: list[object] = []
@@ -174,7 +127,9 @@ class Story:
             self._tell_answer(answer)
         if move.action != "reconcile" and not self.delivery.has_injected:
             self._has_news &= move.action == "call"
-            self._is_lost &= self._found is UNKNOWN
+            # `settle` never sends, so only the redelivery can pay what the body has booked in advance.
+            awaits_redelivery = move.action == "settle" and answer is NOT_DONE and not self.charges
+            self._is_lost &= self._found is UNKNOWN or awaits_redelivery
         self._judge(answer)
         if late is not None and late is self.late_request:
             await self._deliver_late_request()
@@ -247,18 +202,9 @@ class Story:
         if move.wait > SOON:
             await self._deliver_late_request()
         await worker.wait(move.wait)
-        if move.wait == DAYS and self.sends and self._later:
-            before = self.charges
-            await resolve(self._later.pop(0)())
-            self.charges = self._shop.read("charges")
-            # A debit that the provider retries counts once.
-            self.charge_count = max(self.charge_count, len(self.charges))
-            self._has_news |= before != self.charges
-            self._tell(f"`later` changes the provider, whose charges are then {self.charges}.")
-            if self._shop.is_deciding and self._is_unfound and len(self.charges) > len(before):
-                self.fail(
-                    "does not find a payment while it is processing; let the lookup report it in every status"
-                )
+        if move.wait == DAYS and self.sends:
+            for _ in range(min(move.changes, len(self._later))):
+                await self._change_provider()
         if move.loses_records:
             worker.lose_records()
             self._is_lost = self._has_had_loss = True
@@ -266,6 +212,21 @@ class Story:
         if move.loses_records and not worker.is_payment:  # `payment` must do without a period
             await worker.use_client(
                 lambda it: it.start_verification(reason="lost", operator="test")
+            )
+
+    async def _change_provider(self) -> None:
+        """Run the next function of `later`."""
+        before = self.charges
+        await resolve(self._later.pop(0)())
+        self.charges = self._shop.read("charges")
+        # A debit that the provider retries counts once.
+        self.charge_count = max(self.charge_count, len(self.charges))
+        self._has_news |= before != self.charges
+        self._tell(f"`later` changes the provider, whose charges are then {self.charges}.")
+        if self._shop.is_deciding and self._is_unfound and len(self.charges) > len(before):
+            self.fail(
+                "does not find a payment while it is processing",
+                "Let the lookup report it in every status.",
             )
 
     async def _act(self, client: Any, arguments: Arguments) -> object:
@@ -297,7 +258,8 @@ class Story:
         self.note_effects(None, reads_books=True)
         if self.bookings != before and not (worker.has_session or self.delivery.has_injected):
             self._problem = (
-                "changes the books without a commit, or in a task that it does not await"
+                "changes the books without a commit, or in a task that it does not await",
+                "Commit the booking, and await it, before the function returns.",
             )
 
     async def _deliver_late_request(self) -> None:
@@ -309,7 +271,8 @@ class Story:
             except Exception as error:  # noqa: BLE001 - its sender has given up, so only the story tells it
                 self._tell(f"the delayed request reaches the provider, and gets {error!r}.")
             else:
-                self._tell("the delayed request reaches the provider.")
+                effect = ", and moves money" if self._read_charges() else ""
+                self._tell(f"the delayed request reaches the provider{effect}.")
             self._read_charges()
 
     # -- observations
@@ -317,10 +280,11 @@ class Story:
     def note_fault(self, fault: Fault, request: Callable[[], Any] | None) -> None:
         """Add `fault` to the scenario's steps. If the fault delays `request`, save the request for later delivery."""
         self.steps.append(str(fault))
+        self._evidence.note_fault(fault)
         self._booked_at_kill, self._has_had_fault = self.bookings, True
         if fault.when == "late":
             self.late_request = request
-            self.sends.append(fault.point)
+            self._note_send(fault.point)
 
     def note_effects(self, point: Point | None, *, reads_books: bool) -> None:
         """Record how the call at `point` changed charges and bookings. If `point` is None, record changes between calls."""
@@ -343,25 +307,39 @@ class Story:
             self.steps.append(f"{point} moves money.")
         elif has_booked:
             self._tell(f"the bookings become {self.bookings}.")
-        if point is not None and is_provider and not has_booked:
-            self.sends += [point] if point.inside == BODY else []
-            self._is_unfound &= point.inside != BODY
-            self._is_sent_after_later |= point.inside == BODY and len(self._later) < len(
-                self._shop.later
-            )
+        if point is None:
+            return
+        self._evidence.note_call(point, self.bookings, has_charged=has_charged)
+        if is_provider and not has_booked:
             self._shop.has_watched_lookup |= point.inside == self._worker.lookup_name
+            if point.inside == BODY:
+                self._note_send(point)
+                self._is_unfound = False
+                self._is_sent_after_later |= len(self._later) < len(self._shop.later)
 
-    def note_booking(self, outcome: object) -> None:
-        """Record that the handler's `book` callback is being called with `outcome`."""
-        self.steps.append(f"book gets {_describe(outcome)}.")
+    def _note_send(self, point: Point) -> None:
+        self.sends.append(point)
+        if self.delivery.requests:  # a task that the body has not awaited may end in a later move
+            self._evidence.note_request(point, *self.delivery.requests[-1])
+
+    def note_start(self, name: str, outcome: object) -> None:
+        """Record that the handler's function `name` begins. `outcome` is the argument of `book`."""
+        run = Run(name, self._key, outcome, self.bookings, self.bookings, bool(self.charges))
+        self._evidence.note_start(run)
+        if name == BOOK:
+            self.steps.append(f"book gets {describe(outcome)}.")
 
     async def note_return(self, point: Point, result: object) -> None:
         """Record that the handler's function at `point` has returned `result`."""
+        self._evidence.note_return(result)
         if point.name != BOOK:
-            self._tell(f"{point} returns {_describe(result)}.")
+            self._tell(f"{point} returns {describe(result)}.")
         # The flow refuses such a decline only if it recognizes the error.
         if isinstance(result, Declined) and self.charges and self.delivery.has_injected:
-            self._problem = f"returns a decline, although money has moved; {_DECLINE_REMEDY}"
+            self._problem = (
+                "returns a decline, although money has moved",
+                self._adviser.explain_false_decline(),
+            )
         if point.name == BODY:
             self._sent = None
             if isinstance(result, Outcome) and self.move_count == 1 and not self._has_had_fault:
@@ -396,37 +374,40 @@ class Story:
     def _tell_answer(self, answer: Any) -> None:
         name = "the call" if self._move.action == "call" else self._move.action
         if self._error is not None:
-            self._tell(f"{name} raises {_describe(self._error)}.")
+            self._tell(f"{name} raises {describe(self._error)}.")
         elif self._move.action == "reconcile":
             self._tell(f"{name} reports {[each.outcome for each in answer.keys] or 'nothing'}.")
         else:
-            self._tell(f"{name} returns {_describe(answer)}.")
+            self._tell(f"{name} returns {describe(answer)}.")
 
     # -- rules
 
     def _judge(self, answer: object) -> None:
         if self.charge_count > 1:
-            self.fail(
-                "moves money twice; send the idempotency key, resend only while the provider keeps it, and let lookup errors pass"
-            )
+            self.fail("moves money twice", self._adviser.explain_double_charge())
         if len(self.bookings) > 1:
-            self.fail("books twice; make the booking idempotent")
+            self.fail("books twice", self._adviser.explain_double_booking())
         is_open = self.key_state in ("in_doubt", "pending")
         if isinstance(self._error, _DEFECTS) and is_open and not self.delivery.has_injected:
             self.fail(f"raises {type(self._error).__name__}, which no retry cures")
         if isinstance(self._error, PayloadMismatch):
-            self.fail("refuses a duplicate; leave what differs between deliveries out of payload")
+            self.fail(
+                "refuses a duplicate", "Leave what differs between deliveries out of payload."
+            )
         if self._problem is not None:
-            self.fail(self._problem)
+            self.fail(*self._problem)
         if self._has_news or self._is_contradicted():
             return
         if self._move.action != "reconcile" and answer is not NOT_DONE:
             self._judge_answer(answer)
         if self.key_state == "declined" and self.charges:
-            self.fail(f"records a decline, although money has moved; {_DECLINE_REMEDY}")
+            self.fail(
+                "records a decline, although money has moved", self._adviser.explain_false_decline()
+            )
         if not (is_open or self._is_lost) and self.charges != self.bookings:
             self.fail(
-                "leaves books that differ from the provider, and no open key reports it; book each outcome, and let errors pass"
+                "leaves books that differ from the provider, and no open key reports it",
+                self._adviser.explain_wrong_books(self.charges, self.bookings),
             )
 
     def _compare_outcomes(self, sent: Outcome, found: Outcome) -> None:
@@ -441,8 +422,8 @@ class Story:
             agrees = type(sent) is type(found)
         if not agrees:
             self._problem = (
-                f"has a body and a find that disagree, with {sent!r} and {found!r} for one payment; "
-                "let both read the provider's status and id with one function"
+                f"has a body and a find that disagree, with {sent!r} and {found!r} for one payment",
+                "Let both read the provider's status and id with one function.",
             )
 
     def _judge_ending(self, earlier_statuses: set[str]) -> None:
@@ -457,21 +438,22 @@ class Story:
             self._judge_processing(new_statuses)
         if self.delivery.failed_callback == BOOK or self._is_stuck():
             self.fail(
-                "never finishes the payment, although nothing fails any more; let the booking accept a repeat, and the lookup "
-                "report a paid payment. If the lookup reads the provider's events, let `later` store them"
+                "never finishes the payment, although nothing fails any more",
+                self._adviser.explain_unfinished(),
             )
 
     def _judge_processing(self, new_statuses: set[str]) -> None:
         """Fail a story that ends with a processing payment, if the provider has ended the payment or is waiting for the shop."""
         if new_statuses:
             self.fail(
-                f"leaves the payment processing for ever, although the provider reports {min(new_statuses)!r}; "
-                "let the lookup report a decline (Declined) for every status that ends a payment without money"
+                f"leaves the payment processing for ever, although the provider reports {min(new_statuses)!r}",
+                "Let the lookup report a decline (Declined) for every status that ends a payment without money.",
             )
         if not (self._shop.stays_processing or self._is_sent_after_later):
             self.fail(
-                "leaves the payment processing for ever, although it ends without faults; let find return None (recover: NOT_DONE) "
-                "while the provider still waits for a request, and UNKNOWN if find cannot tell whether one has arrived"
+                "leaves the payment processing for ever, although it ends without faults",
+                "Let find return None (recover: NOT_DONE) while the provider still waits for a request, "
+                "and UNKNOWN if find cannot tell whether one has arrived.",
             )
 
     def _judge_answer(self, answer: object) -> None:
@@ -486,19 +468,18 @@ class Story:
             is_success, is_decline = not (shop.returns_declines and may_be_decline), False
         if is_success and not self.charges:
             self.fail(
-                "reports a success, although the provider has no money; report one only for money that is captured, "
-                "and let find return Reversed for money that has come back"
+                "reports a success, although the provider has no money",
+                self._adviser.explain_false_success(),
             )
         if is_decline and self.charges:
-            self.fail(f"reports a decline, although money has moved; {_DECLINE_REMEDY}")
+            self.fail(
+                "reports a decline, although money has moved", self._adviser.explain_false_decline()
+            )
 
-    def fail(self, problem: str) -> NoReturn:
-        """Raise `UnsafeHandler` with the steps so far. A remedy follows the last semicolon of `problem`."""
-        problem, _, remedy = problem.rpartition("; ") if "; " in problem else (problem, "", "")
+    def fail(self, problem: str, remedy: str = "") -> NoReturn:
+        """Raise `UnsafeHandler` with the steps so far."""
         state = f"charges() is {self.charges}, and bookings() is {self.bookings}"
-        text = f"{self._worker.function.name} {problem}: {state}." + (
-            remedy and f" {remedy[0].upper()}{remedy[1:]}."
-        )
+        text = f"{self._worker.function.name} {problem}: {state}. {remedy}".rstrip()
         raise UnsafeHandler(text, self.steps) from self._error
 
 
@@ -511,8 +492,3 @@ def _find_final_statuses(value: object, depth: int = 5) -> set[str]:
             [getattr(value, "__dict__", ())],
         )
     return found.union(*(_find_final_statuses(each, depth - 1) for each in parts if depth))
-
-
-def _describe(value: object) -> str:
-    text = "NOT_DONE" if value is NOT_DONE else repr(value)
-    return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}..."

@@ -266,8 +266,7 @@ class Worker:
         delivery.end_session = functools.partial(self.cluster.expire, grant)
 
         async def call_watched() -> Any:
-            if outcome is not None:
-                delivery.observer.note_booking(outcome)
+            delivery.observer.note_start(name, outcome)
             with self.databases.watch(delivery.begin_statement):
                 return await call()
 

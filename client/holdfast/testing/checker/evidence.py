@@ -1,0 +1,172 @@
+"""The record of what a handler's functions did in one fault scenario, from which `remedies.py` tells the cause of a finding.
+
+No verdict depends on this record.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import uuid
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from holdfast.once.flow import NOT_DONE
+from holdfast.payments.outcomes import Processing, Unknown
+from holdfast.protocol.idempotency import derive_attempt_key
+from holdfast.testing.checker.worker import BODY, BOOK
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from holdfast.testing.checker.delivery import Fault, Point
+
+_FIELD_DEPTH_MAX: Final = 5
+"""How deep an idempotency key may lie in a call. `post(**{"options": {"headers": {"Idempotency-Key": key}}})` needs four."""
+
+_OTHER_KEY_NAME: Final = re.compile(r"(\bkey|request.?(id|key))$", re.IGNORECASE)
+
+
+@dataclass(eq=False)
+class Run:
+    """One run of the handler's body, its lookup or `book`."""
+
+    name: str
+    lock_key: str
+    outcome: object
+    """The argument of `book`. None for the other functions."""
+    bookings_before: list[object]
+    bookings_after: list[object]
+    follows_payment: bool
+    """Whether the provider had the money when the run began."""
+    fault: Fault | None = None
+    """The fault in one of the run's calls, unless the run has repeated that call with success."""
+    has_returned: bool = False
+    result: object = None
+
+    def has_booked(self) -> bool:
+        """Return whether the run has changed the bookings."""
+        return self.bookings_before != self.bookings_after
+
+    def has_swallowed_error(self) -> bool:
+        """Return whether the run has caught an injected error, and has then claimed to know the outcome."""
+        admits_doubt = isinstance(self.result, Processing | Unknown)
+        return self.fault is not None and self.has_returned and not admits_doubt
+
+    def has_missed_payment(self) -> bool:
+        """Return whether this is a lookup that has found nothing, although the provider had the money."""
+        if self.name in (BODY, BOOK) or not self.has_returned:
+            return False
+        return self.follows_payment and (self.result is None or self.result is NOT_DONE)
+
+
+class Request(NamedTuple):
+    """A call of the provider by the body, with the text and numbers of its arguments as `fields`."""
+
+    run: Run
+    method: str
+    fields: dict[str, str]
+
+    def find_idempotency_key(self) -> str | None:
+        """Return the field that is named like an idempotency key or contains the grant's key, or None."""
+        granted = derive_attempt_key(self.run.lock_key, None)
+        fields = self.fields.items()
+        candidates = [value for name, value in fields if "idem" in name.lower()]
+        candidates += [value for _, value in fields if granted in value]
+        candidates += [value for name, value in fields if _OTHER_KEY_NAME.search(name)]
+        return next(iter(candidates), None)
+
+
+@dataclass
+class Evidence:
+    """The runs of the handler's functions and the body's requests in one scenario, in order."""
+
+    runs: list[Run] = field(default_factory=list)
+    requests: list[Request] = field(default_factory=list)
+    paying_method: str | None = None
+    """The provider's method that has moved money. None if money has moved only between calls."""
+
+    def note_start(self, run: Run) -> None:
+        """Record that `run` begins."""
+        self.runs.append(run)
+
+    def note_fault(self, fault: Fault) -> None:
+        """Record `fault`, if it hits a call inside the current run."""
+        if fault.point.inside is not None:
+            self.runs[-1].fault = fault
+
+    def note_call(self, point: Point, bookings: list[object], *, has_charged: bool) -> None:
+        """Record that the call at `point` has ended, and has left `bookings`."""
+        run = self.runs[-1]
+        run.bookings_after = bookings
+        if run.fault is not None and run.fault.point.name == point.name:
+            run.fault = None
+        if has_charged:
+            self.paying_method = point.name
+
+    def note_request(
+        self,
+        point: Point,
+        function: Callable[..., object],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> None:
+        """Record that the body has sent a request. Its fields are copied, because a retry may change them in place."""
+        try:
+            arguments = inspect.signature(function).bind(*args, **kwargs).arguments
+        except (TypeError, ValueError):  # the call is wrong, or the function has no signature
+            arguments = {"args": args, **kwargs}
+        arguments.pop("self", None)
+        self.requests.append(Request(self.runs[-1], point.name, dict(_list_fields(arguments))))
+
+    def note_return(self, result: object) -> None:
+        """Record that the current run has returned `result`."""
+        self.runs[-1].has_returned = True
+        self.runs[-1].result = result
+
+    def find_repeated_request(self) -> tuple[Request, Request] | None:
+        """Return the first and the last request of the method that pays, or None if the body has not repeated a request."""
+        for last in reversed(self.requests):
+            first = next(each for each in self.requests if each.method == last.method)
+            if first is not last and self.paying_method in (None, last.method):
+                return first, last
+        return None
+
+    def has_repeated_booking(self) -> bool:
+        """Return whether a run has added to what an earlier run had booked for the same outcome."""
+        booked: dict[type, list[object]] = {}
+        for run in filter(Run.has_booked, self.runs):
+            earlier = booked.setdefault(type(run.outcome), run.bookings_after)
+            if earlier != run.bookings_after:  # they are equal if the earlier run was rolled back
+                return True
+        return False
+
+    def has_interrupted_booking(self) -> bool:
+        """Return whether a fault has hit a statement or a call of the books."""
+        return any(run.fault and run.fault.point.role != "provider" for run in self.runs)
+
+    def list_booked_kinds(self) -> list[type]:
+        """Return the types of the outcomes that `book` has got."""
+        return [type(run.outcome) for run in self.runs if run.name == BOOK]
+
+
+def _list_fields(value: object, path: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
+    """Yield the dotted name and the text of each string, number and UUID in `value`."""
+    if isinstance(value, str | bytes | int | float | uuid.UUID):
+        yield ".".join(path), str(value)
+    elif len(path) < _FIELD_DEPTH_MAX:
+        for name, part in _read_parts(value).items():
+            yield from _list_fields(part, (*path, str(name)))
+
+
+def _read_parts(value: object) -> Mapping[Any, object]:
+    """Return the items of a container, or the public attributes of another object."""
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    attributes = dict(getattr(value, "__dict__", ()))
+    for name in getattr(type(value), "__match_args__", ()):  # a dataclass or struct with slots
+        attributes[name] = getattr(value, name, None)
+    return {name: part for name, part in attributes.items() if not name.startswith("_")}
