@@ -313,13 +313,13 @@ class CountsItsOwnRefundAgainstTheLimit(RefundShop):
 IN_THE_GATE = (
     CreditsAgain,
     MarksAndThenCredits,
+    ReversesWhatItNeverBooked,
     SendsRandomKeys,
     CountsItsOwnRefundAgainstTheLimit,
 )
 IN_A_RELEASE = (
     ReversesAgain,
     CreditsAndThenMarks,
-    ReversesWhatItNeverBooked,
     RaisesForAReversalAfterThreeUnseenChanges,
     BookSwallowsErrors,
     FindSwallowsErrors,
@@ -353,3 +353,7 @@ def test_mistake_gets_its_own_remedy(client, shop):
 @pytest.mark.parametrize("shop", IN_THE_GATE + IN_A_RELEASE)
 def test_handler_that_follows_the_remedy_passes(client, shop):
     shop(is_mended=True).check(client)
+
+
+def test_refund_that_is_booked_before_its_request_passes(hf):
+    RefundShop(is_mended=True).check(hf)
