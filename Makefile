@@ -112,7 +112,7 @@ bench: $(VENV)/.ready-to-measure ## measure lock cycles and latency beside etcd 
 	$(BIN)/python bench/run.py $(ARGS)
 
 # Published figures are measured on a Python built with profile-guided optimization, such as Debian's.
-bench-publish: ## run `make bench` and rewrite the figures in the manual; use an idle machine (ARGS="--only failover")
+bench-publish: ## run the whole benchmark and rewrite the figures in the manual; use an idle machine (ARGS="--only payments")
 	@$(MAKE) --no-print-directory VENV=$(OPTIMIZED_VENV) PYTHON="$(OPTIMIZED)" $(OPTIMIZED_VENV)/.ready-to-measure
 	$(OPTIMIZED_VENV)/bin/python bench/run.py --publish $(ARGS)
 	$(OPTIMIZED_VENV)/bin/python tools/pages/pictures.py

@@ -10,7 +10,7 @@ round's figure is the longest time between two of its grants. The first round of
 clients hold one lock each.
 
     killed   SIGKILL: the leader's sockets close
-    silent   SIGSTOP: its sockets stay open, and nothing answers
+    silent   SIGSTOP: its sockets stay open, and nothing answers, as when its machine dies
     slow     each sync of its disk takes 200 ms longer
     dying    its syncs take 0.05, 0.2, 0.8, 3.2 s and so on, and the clients know only one follower
 """
@@ -33,6 +33,7 @@ from typing import Any, Final, Protocol
 from measuring import answer, parser, percentile, say
 from peers import etcd
 from peers.holdfast_failover import run_holdfast
+from report import render_failover
 
 import holdfast
 from holdfast_jepsen.live.disks import slow_disk
@@ -43,6 +44,7 @@ LABELS: Final = {
     "slow": "leader's disk takes 200 ms",
     "dying": "leader's disk dies gradually",
 }
+PLOTTED_KINDS: Final = ("killed", "silent")
 SLOW_SYNC_SECONDS: Final = 0.2
 DYING_FIRST_SYNC_SECONDS: Final = 0.05
 DYING_FACTOR: Final = 4
@@ -115,7 +117,7 @@ class Row:
     locks_lost: int
     locks_held: int
     grants_ms: list[int]
-    """For the plot of a killed leader: the grants of the round with the median gap."""
+    """For the plots of `PLOTTED_KINDS`: the grants of the round with the median gap."""
 
 
 def longest_gap(grants: Sequence[float], began: float, ended: float) -> float:
@@ -235,7 +237,7 @@ async def measure(name: str, service: Service, kind: str, arguments: argparse.Na
     return Row(
         name, kind, LABELS[kind], len(rounds), percentile(gaps, 0.5), gaps[-1],
         round(rounds[0].grants_per_second, 1), rounds[0].locks_lost, HOLDERS,
-        median.grants_ms if kind == "killed" else [],
+        median.grants_ms if kind in PLOTTED_KINDS else [],
     )  # fmt: skip
 
 
@@ -265,23 +267,7 @@ async def run(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
         "versions": versions,
         "missing": missing,
         "rows": [asdict(row) for row in rows],
-        "markdown": format_rows(rows),
     }
-
-
-def format_rows(rows: Sequence[Row]) -> str:
-    """Return the figures as a Markdown table."""
-    lines = [
-        "| fault | service | ms without grants: median (longest) | rounds | grants a second during the fault | locks lost |",
-        "| --- | --- | ---: | ---: | ---: | ---: |",
-    ]
-    for row in sorted(rows, key=lambda row: list(LABELS).index(row.kind)):
-        service = "Holdfast" if row.contender == "holdfast" else row.contender
-        lines.append(
-            f"| {row.label} | {service} | {row.p50_ms:,.0f} ({row.max_ms:,.0f}) | {row.rounds} "
-            f"| {row.grants_per_second:,.0f} | {row.locks_lost} of {row.locks_held} |"
-        )
-    return "\n".join(lines)
 
 
 def main() -> int:
@@ -297,7 +283,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="run-", dir=arguments.directory) as directory:
         result = asyncio.run(run(arguments, Path(directory)))
     notes = [f"not found: {reason}" for reason in result["missing"].values()]
-    answer(result, as_json=arguments.json, table="\n".join([result["markdown"], *notes]))
+    answer(result, as_json=arguments.json, table="\n".join([render_failover(result), *notes]))
     return 0
 
 

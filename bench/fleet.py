@@ -207,7 +207,7 @@ async def measure_stores(run: Run) -> None:
         "holdfast": connect("store-hot", await run.start_holdfast(), ONE_KEY),
         "peer": connect("etcd-hot", await run.start(etcd.Server()), ONE_KEY),
     }
-    await run.compare(f"three nodes beside etcd's lock, {ONE_KEY.title}", contenders, 7, 1)
+    await run.compare(report.HAND_OVER, contenders, 7, 1)
 
 
 async def measure_production(run: Run) -> None:

@@ -9,6 +9,7 @@ import asyncio
 import math
 import os
 from collections.abc import Sequence
+from itertools import groupby
 from pathlib import Path
 from time import perf_counter
 from typing import Final
@@ -78,6 +79,16 @@ class NodeUsage:
     def has_snapshot_at(self, instant: float) -> bool:
         """Return whether any node was taking a snapshot at this time of `perf_counter`."""
         return bool(self._snapshots_by_interval.get(int(instant / SAMPLE_SECONDS)))
+
+    def list_snapshot_spans(self, start: float) -> list[tuple[float, float]]:
+        """Return when each period with a snapshot on any node began and ended, in seconds since `start`."""
+        spans = []
+        samples = self._snapshots_by_interval
+        for has_snapshot, group in groupby(samples, key=lambda interval: samples[interval] > 0):
+            if has_snapshot:
+                times = [interval * SAMPLE_SECONDS - start for interval in group]
+                spans.append((round(times[0], 1), round(times[-1] + SAMPLE_SECONDS, 1)))
+        return spans
 
     def count_snapshot_seconds(self, nodes: int) -> float:
         """Return the time in which at least this many nodes were taking a snapshot."""

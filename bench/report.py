@@ -8,20 +8,19 @@ appear only in the terminal.
 
 from __future__ import annotations
 
-import json
 import re
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from operator import itemgetter
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+import published
 from measuring import DISTURBED_CORES, FOLDER
+from published import Part, Runs
 from rounds import STOLEN_CORES_MAX, compute_ratio
 
 PAGE = FOLDER.parent / "docs" / "internals" / "performance.md"
 README = FOLDER.parent / "README.md"
-PUBLISHED = FOLDER / "results" / "published.json"
 BEGIN, END = "<!-- {}: written by bench/report.py -->", "<!-- end of {} -->"
 PAGE_COLUMNS: Final = 140
 CPU_TIMES: Final = re.compile(r" \([\d,]+ \+ [\d,]+\)")
@@ -61,8 +60,6 @@ FAST_PATH_LOADS: Final = {
     "http": "wrk, 64 connections",
 }
 
-Part = dict[str, Any]
-
 
 class DatacenterLoad(NamedTuple):
     """A row of the part `datacenter`: the median latency at `rate` arrivals a second, or without a rate, the cycles a second.
@@ -88,9 +85,17 @@ DATACENTER_LOADS: Final = {
     "lock cycles a second, 4 processes": DatacenterLoad(4, None, 1.5),
     "lock cycles a second, 32 processes": DatacenterLoad(32, None, 2.2),
 }
+README_PARTS: Final = ("datacenter", "shapes", "stores", "failover")
+"""The parts whose figures stand together in the README. They are published only together, so that they come from the same runs."""
 README_LATENCY: Final = "acquire, p50, at 200 a second"
 README_SHAPES: Final = ("256 tasks", "1 process")
 README_STORES: Final = ("PostgreSQL", "MySQL", "SQLite")
+README_FAULTS: Final = {
+    "killed": "pause when the leader's process is killed",
+    "silent": "pause when the leader falls silent, as when its machine dies",
+    "dying": "pause while the leader's disk dies",
+}
+HAND_OVER: Final = "three nodes beside etcd's lock, 8 processes on one key"
 
 
 def format_table(head: Sequence[str], rows: Iterable[Sequence[str]], labels: int = 1) -> str:
@@ -251,6 +256,30 @@ def render_sustained(part: Part) -> str:
     return format_table(["", *SUSTAINED_SYSTEMS], rows)
 
 
+def render_failover(part: Part) -> str:
+    faults = [row["kind"] for row in part["rows"]]
+    rows = [
+        [
+            row["label"],
+            SYSTEMS[row["contender"]],
+            f"{row['p50_ms']:,.0f} ({row['max_ms']:,.0f})",
+            str(row["rounds"]),
+            f"{row['grants_per_second']:,.0f}",
+            f"{row['locks_lost']} of {row['locks_held']}",
+        ]
+        for row in sorted(part["rows"], key=lambda row: faults.index(row["kind"]))
+    ]
+    head = [
+        "fault",
+        "service",
+        "ms without grants: median (longest)",
+        "rounds",
+        "grants a second during the fault",
+        "locks lost",
+    ]
+    return format_table(head, rows, labels=2)
+
+
 RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "datacenter": render_datacenter,
     "shapes": render_shapes,
@@ -260,7 +289,7 @@ RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "once": render_once,
     "payments": render_payments,
     "latency": render_latency,
-    "failover": itemgetter("markdown"),
+    "failover": render_failover,
     "fast-paths": render_fast_paths,
     "baseline": render_baseline,
 }
@@ -288,25 +317,35 @@ def list_disturbances(results: dict[str, Part]) -> Iterator[str]:
             yield f"Other programs used up to {cores:.2f} cores during `{name}`."
 
 
-def render_machine(results: dict[str, Part]) -> str:
-    """Describe the machine and versions of the first part, and name the parts of other days."""
-    first = next(iter(results.values()))
+def describe_run(parts: dict[str, Part], is_complete: bool) -> str:
+    """Describe the machine and the versions of one run, as an item of a list."""
+    first = next(iter(parts.values()))
     facts = first["machine"]
-    versions = ", ".join(f"{name} {version}" for name, version in first["versions"].items())
-    other_days: dict[str, list[str]] = {}
-    for name, part in results.items():
-        if (day := part["at"][:10]) != first["at"][:10]:
-            other_days.setdefault(day, []).append(f"`{name}`")
+    versions = {"Python": f"{facts['python']} ({facts['python_build']})"}
+    for part in parts.values():
+        versions |= part.get("versions", {})
+    names = "all parts" if is_complete else ", ".join(f"`{name}`" for name in parts)
     sentences = [
-        f"Measured on {first['at'][:10]}: {facts['cores']} cores of {facts['cpu']}, "
-        f"{facts['memory_gib']:.0f} GiB, Linux {facts['kernel']}, {facts['file_system']}. An `fdatasync` of 4 KiB took "
-        f"{facts['fdatasync_us']:.0f} µs, and a loopback round trip {facts['round_trip_us']:.0f} µs. "
-        f"Python {facts['python']} ({facts['python_build']}), {versions}.",
-        *(f"A run on {day} measured {', '.join(names)}." for day, names in other_days.items()),
-        "`bench/results/published.json` has the raw results, with CPU times, background load and the measured commit.",
-        *list_caveats(results),
+        f"* {first['at'][:10]}, {names}: {facts['cores']} cores of {facts['cpu']},",
+        f"{facts['memory_gib']:.0f} GiB, Linux {facts['kernel']}, {facts['file_system']}.",
+        f"An `fdatasync` of 4 KiB took {facts['fdatasync_us']:.0f} µs,",
+        f"and a loopback round trip {facts['round_trip_us']:.0f} µs.",
+        ", ".join(f"{name} {version}" for name, version in versions.items()) + ".",
+        *list_caveats(parts),
     ]
-    return wrap(" ".join(sentences))
+    return wrap(" ".join(sentences), indent="  ")
+
+
+def render_runs(runs: Runs) -> str:
+    """List every run that contributes to the page, because the machine's speed differs between them."""
+    parts_by_start: dict[str, dict[str, Part]] = {}
+    for name, parts in runs.items():
+        for part in parts:
+            parts_by_start.setdefault(part["at"], {})[name] = part
+    return "\n".join(
+        describe_run(parts, is_complete=len(parts) == len(runs))
+        for _, parts in sorted(parts_by_start.items())
+    )
 
 
 def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, float]]:
@@ -370,50 +409,53 @@ def render_terminal(results: dict[str, Part]) -> str:
     return "\n\n".join([*blocks, *list_caveats(results), *list_disturbances(results)])
 
 
+def list_readme_rows(results: dict[str, Part]) -> Iterator[list[str]]:
+    """Yield the README's rows for a cluster, etcd and Redis, whichever system wins them."""
+    latency = results["datacenter"]["comparisons"][README_LATENCY]
+    cells = (f"{latency[name]['p50_ms']:.1f} ms" for name in SYSTEMS)
+    yield ["acquire at 200 a second, with simulated data centre delays", *cells]
+
+    for label, *summaries in list_shape_rows(results["shapes"]):
+        if label in README_SHAPES:
+            yield [f"lock cycles a second, {label}", *map(format_rate, summaries)]
+
+    hand_over = results["stores"]["comparisons"][HAND_OVER]
+    cells = (format_rate(hand_over[name]) for name in ("holdfast", "peer"))
+    yield ["hand-overs of one key a second, 8 processes", *cells, ""]
+
+    for kind, label in README_FAULTS.items():
+        pauses = {
+            row["contender"]: f"{row['p50_ms']:,.0f} ms"
+            for row in results["failover"]["rows"]
+            if row["kind"] == kind
+        }
+        yield [label, *(pauses.get(name, "") for name in SYSTEMS)]
+
+
 def render_readme(results: dict[str, Part]) -> str:
-    """Return the README's figures, whichever system wins them: a cluster beside etcd and Redis, and then the SQL stores."""
-    rows = []
-    if row := results.get("datacenter", {}).get("comparisons", {}).get(README_LATENCY):
-        cells = (f"{row[name]['p50_ms']:.1f} ms" for name in SYSTEMS)
-        rows.append(["median acquire at 200 a second, with simulated data centre delays", *cells])
-    rows += [
-        [f"lock cycles a second, {label}", *map(format_rate, summaries)]
-        for label, *summaries in list_shape_rows(results["shapes"])
-        if label in README_SHAPES
-    ]
-    if sustained := results.get("sustained"):
-        cells = (format_rate(sustained[name]["saturation"]) for name in SUSTAINED_SYSTEMS)
-        rows.append(["the same, sustained for a minute", *cells, ""])
-    failovers = results.get("failover", {}).get("rows", [])
-    if killed := {row["contender"]: row["p50_ms"] for row in failovers if row["kind"] == "killed"}:
-        cells = (f"{killed[name]:,.0f} ms" if name in killed else "" for name in SYSTEMS)
-        rows.append(["median pause after a leader kill", *cells])
-    blocks = [format_table(["", *SYSTEMS.values()], rows)]
-    if stores := results.get("stores", {}).get("comparisons"):
-        rates = []
-        for name in README_STORES:
-            row = stores[f"{name}, 8 processes"]
-            rates.append(
-                f"{format_rate(row['holdfast'])} against {format_rate(row['peer'])} on {name}"
-            )
-        lead = (
-            "On SQL, Holdfast is slower than a plain lock table. Cycles a second, with 8 processes"
-        )
-        blocks.append(wrap(f"{lead}: {', '.join(rates)}."))
-    return "\n\n".join(blocks)
+    """Return the README's figures: a cluster beside etcd and Redis, and then the SQL stores."""
+    table = format_table(["median", *SYSTEMS.values()], list_readme_rows(results))
+    rates = []
+    for name in README_STORES:
+        row = results["stores"]["comparisons"][f"{name}, 8 processes"]
+        rates.append(f"{format_rate(row['holdfast'])} against {format_rate(row['peer'])} on {name}")
+    lead = "On SQL, Holdfast is slower than a plain lock table. Cycles a second, with 8 processes"
+    return "\n\n".join([table, wrap(f"{lead}: {', '.join(rates)}.")])
 
 
-def wrap(text: str) -> str:
-    return textwrap.fill(text, PAGE_COLUMNS, break_long_words=False, break_on_hyphens=False)
+def wrap(text: str, indent: str = "") -> str:
+    return textwrap.fill(
+        text, PAGE_COLUMNS, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
 
 
-def publish(results: dict[str, Part]) -> None:
+def publish(runs: Runs) -> None:
     """Write each part between its markers in the performance page, and the headline into the README."""
-    results = {name: results[name] for name in RENDERERS if name in results}
+    results = {name: published.combine(parts) for name, parts in runs.items()}
     for name, part in results.items():
         replace_block(PAGE, name, CPU_TIMES.sub("", RENDERERS[name](part)))
-    replace_block(PAGE, "machine", render_machine(results))
-    if "shapes" in results:
+    replace_block(PAGE, "runs", render_runs(runs))
+    if results.keys() >= set(README_PARTS):
         replace_block(README, "figures", render_readme(results))
 
 
@@ -427,4 +469,4 @@ def replace_block(page: Path, name: str, text: str) -> None:
 
 
 if __name__ == "__main__":
-    publish(json.loads(PUBLISHED.read_text()))
+    publish(published.read())

@@ -2,10 +2,11 @@
 
     make bench                                    all parts but failover and sustained
     make bench ARGS=--quick                       shorter, and approximate
-    make bench-publish                            the same on an optimized Python; rewrites the figures of the pages
-    make bench-publish ARGS="--only failover"     measures and publishes one part; the others stay as published
+    make bench-publish                            all parts, on an optimized Python; rewrites the figures of the pages
+    make bench-publish ARGS="--only payments"     measures and publishes one part; the others stay as published
 
 Each part is a program of its own. If one fails, the others still run, and this program exits with 1.
+The parts that the README quotes are published only together, so naming one of them measures them all.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ import time
 from pathlib import Path
 from typing import Any
 
+import published
 import report
 from fleet import PARTS
 from measuring import FOLDER, family, machine_facts, parser, say
 
 NAMED_PARTS = ("failover", "sustained")
-"""The parts that run only when they are named. Each has a program of that name."""
+"""The parts that run only when they are named or published. Each has a program of that name."""
 STEP_SECONDS_MAX = 1800.0
 """A backstop; each program bounds itself."""
 END_SECONDS_MAX = 60.0
@@ -74,18 +76,39 @@ def measure_part(name: str, arguments: argparse.Namespace) -> dict[str, Any]:
     return run_step(["fleet.py", name, *quick], arguments.directory)[name]
 
 
+def choose_parts(arguments: argparse.Namespace) -> list[str]:
+    if not arguments.publish:
+        return list(dict.fromkeys(arguments.only or PARTS))
+    names = arguments.only or [*PARTS, *NAMED_PARTS]
+    if set(names) & set(report.README_PARTS):
+        names = [*report.README_PARTS, *names]
+    return list(dict.fromkeys(names))
+
+
+def publish(results: dict[str, published.Part]) -> None:
+    """Publish the parts of a run, but those of the README only if all of them were measured."""
+    quoted = [name for name in report.README_PARTS if name in results]
+    if 0 < len(quoted) < len(report.README_PARTS):
+        say(f"not published, because another part of the README failed: {', '.join(quoted)}")
+        results = {name: part for name, part in results.items() if name not in quoted}
+    published.add_run(results)
+    report.publish(published.read())
+
+
 def run(arguments: argparse.Namespace) -> int:
-    """Measure the chosen parts, saving each as soon as it is complete, and return the number that failed."""
+    """Measure the chosen parts, saving each in latest.json as soon as it is complete, and return the number that failed."""
     arguments.directory.mkdir(parents=True, exist_ok=True)
     facts = {
         "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "quick": arguments.quick,
+        "code": published.digest_code(),
         "machine": machine_facts(arguments.directory),
     }
-    path = report.PUBLISHED if arguments.publish else report.PUBLISHED.with_name("latest.json")
-    earlier = json.loads(path.read_text()) if arguments.publish and path.exists() else {}
+    latest = published.PATH.with_name("latest.json")
+    latest.parent.mkdir(exist_ok=True)
+    names = choose_parts(arguments)
     results = {}
-    for name in arguments.only:
+    for name in names:
         say(f"-- {name}")
         began = time.perf_counter()
         try:
@@ -94,18 +117,17 @@ def run(arguments: argparse.Namespace) -> int:
             say(f"FAILED: {name}: {error}")
             continue
         say(f"   {time.perf_counter() - began:.0f} s")
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(json.dumps(earlier | results, indent=1) + "\n")
-        if arguments.publish:
-            report.publish(earlier | results)
+        latest.write_text(json.dumps(results, indent=1) + "\n")
+    if arguments.publish:
+        publish(results)
     print(json.dumps(results) if arguments.json else report.render_terminal(results))
-    return len(set(arguments.only) - set(results))
+    return len(names) - len(results)
 
 
 def main() -> int:
     options = parser(__doc__)
     options.add_argument("--publish", action="store_true", help="rewrite the figures of the pages")
-    options.add_argument("--only", nargs="+", choices=[*PARTS, *NAMED_PARTS], default=list(PARTS))
+    options.add_argument("--only", nargs="+", choices=[*PARTS, *NAMED_PARTS])
     return 1 if run(options.parse_args()) else 0
 
 

@@ -132,6 +132,7 @@ def summarize(load: Load, start: float, recordings: list[Recording], usage: Node
         **summarize_rates([end - start for _, end in cycles], load.seconds),
         **summarize_latencies(cycles, start, load.seconds),
         **{name: value for name, value in figures.items() if not math.isnan(value)},
+        "snapshot_spans": usage.list_snapshot_spans(start),
         "errors": dict(errors),
         "rate": load.rate,
     }

@@ -86,7 +86,7 @@ def list_pictures() -> Iterator[Picture]:
     results = json.loads(PUBLISHED.read_text("utf-8"))
     code = Path(__file__).with_name("plots.py").read_text("utf-8")
     for name in ("failover", "sustained"):
-        part = results[name]
+        part = results[name][0]  # a time series has no median, so the plot shows the first run
         yield Picture(
             FOLDER / f"{name}.svg", code + json.dumps(part), partial(draw_plot, name, part)
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,18 +11,6 @@ import pytest
 import holdfast
 
 BENCH = Path(__file__).parents[3] / "bench"
-
-
-@pytest.fixture
-def report(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
-    """Return the module bench/report.py, patched to write to temporary copies of the documentation."""
-    monkeypatch.syspath_prepend(str(BENCH))
-    import report
-
-    for name in ("PAGE", "README", "PUBLISHED"):
-        (tmp_path / name).write_text(getattr(report, name).read_text())
-        monkeypatch.setattr(report, name, tmp_path / name)
-    return report
 
 
 def summary(*rates: int, other_cores: float = 0.0) -> dict[str, Any]:
@@ -48,7 +35,7 @@ def datacenter(report: Any) -> dict[str, Any]:
 
 def test_performance_page_and_readme_match_published_results(report: Any) -> None:
     before = report.PAGE.read_text(), report.README.read_text()
-    report.publish(json.loads(report.PUBLISHED.read_text()))
+    report.publish(report.published.read())
     assert (report.PAGE.read_text(), report.README.read_text()) == before
 
 
@@ -57,26 +44,12 @@ def test_throughput_ratio_compares_measurements_from_the_same_benchmark_round(re
 
 
 def test_the_readme_shows_the_rows_in_which_holdfast_is_slower(report: Any) -> None:
-    text = report.render_readme(
-        {"shapes": {"comparisons": {"1 process": shapes()["comparisons"]["32 processes"]}}}
-    )
-    assert "| lock cycles a second, 1 process | 900 | 200 | 1,000 |" in text
-
-
-def test_publishing_datacenter_alone_leads_the_readme_and_names_the_day_of_the_other_parts(
-    report: Any,
-) -> None:
-    earlier = json.loads(report.PUBLISHED.read_text())
-    machine = earlier["shapes"]["machine"]
-    facts = {"at": "2030-01-02", "machine": machine}
-    report.publish(earlier | {"datacenter": datacenter(report) | facts})
-    readme = report.README.read_text().partition(report.BEGIN.format("figures"))[2]
-    rows = [line for line in readme.splitlines() if line.startswith("|")][2:]
-    assert rows[0].endswith("data centre delays | 8.0 ms | 10.0 ms | 2.0 ms |")
-    page = " ".join(report.PAGE.read_text().split())
-    assert "| acquire, p50, at 400 a second, ms | 8.0 | 10.0 | 2.0 | 0.80 | | p99 | 24.0 |" in page
-    assert "Measured on 2030-01-02:" in page
-    assert "measured `shapes`" in page
+    runs = report.published.read()
+    runs["shapes"] = [
+        runs["shapes"][0] | {"comparisons": {"1 process": shapes()["comparisons"]["32 processes"]}}
+    ]
+    report.publish(runs)
+    assert "| lock cycles a second, 1 process | 900 | 200 | 1,000 |" in report.README.read_text()
 
 
 def test_datacenter_targets_bound_latencies_from_above_and_rates_from_below(report: Any) -> None:
@@ -146,29 +119,6 @@ def test_report_warns_of_cpu_time_stolen_by_hypervisor(report: Any) -> None:
     assert "hypervisor" not in report.render_terminal({"shapes": shapes()})
     stolen = shapes(redis=summary(200, 200) | {"stolen_cores": 0.9})
     assert "took up to 0.90 cores during `shapes`." in report.render_terminal({"shapes": stolen})
-
-
-def test_rerunning_some_benchmarks_updates_only_the_results_of_those_that_succeed(
-    report: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    import run
-
-    def measure_part(name: str, _: object) -> dict[str, Any]:
-        if name == "latency":
-            raise RuntimeError("no port")
-        row = {"cycle": summary(1000, 1000), "once": summary(777, 777)}
-        return {"records": 5, "versions": {}, "comparisons": {"32 processes": row}}
-
-    before = json.loads(report.PUBLISHED.read_text())
-    monkeypatch.setattr(run, "measure_part", measure_part)
-    monkeypatch.setattr(run, "machine_facts", lambda _: {"commit": "new"})
-    options = {"directory": tmp_path, "quick": False, "publish": True, "json": False}
-    assert run.run(SimpleNamespace(only=["latency", "once"], **options)) == 1
-    after = json.loads(report.PUBLISHED.read_text())
-    assert {name for name in after if after[name] != before[name]} == {"once"}
-    page = " ".join(report.PAGE.read_text().split())
-    assert "| 32 processes, 5 records on disk | 0.78 (0.78 to 0.78) |" in page
-    assert after["once"]["machine"]["commit"] == "new"
 
 
 def test_measured_latency_includes_time_spent_queued_behind_a_stalled_request(

@@ -77,3 +77,17 @@ def test_one_node_with_a_subprocess_counts_as_a_snapshot_but_not_as_an_overlap(s
         usage.sample(now=0)
     assert [usage.count_snapshot_seconds(nodes) for nodes in (1, 2)] == [0.2, 0]
     assert read_proportional_mib(os.getpid()) > read_proportional_mib(child.pid) == 0
+
+
+def test_consecutive_samples_with_a_subprocess_form_one_span_of_snapshots(sustained, tmp_path):
+    starter = "import subprocess\nfor _ in range(2): input(); subprocess.run(['sh', '-c', 'echo; read _']); print()\ninput()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    with subprocess.Popen([sys.executable, "-u", "-c", starter], **pipes) as node:  # noqa: S603 - ours
+        usage = sustained.NodeUsage([node.pid], tmp_path)
+        for instants in ([10.1, 10.3], [10.5], [10.7], [10.9]):
+            node.stdin.write(b"\n")  # starts the subprocess, or ends it
+            node.stdout.readline()
+            for now in instants:
+                usage.sample(now)
+        node.stdin.write(b"\n")
+    assert usage.list_snapshot_spans(start=10) == [(0, 0.4), (0.6, 0.8)]

@@ -1,0 +1,81 @@
+"""The published results, which keep every run of the same code, so that nobody can choose the better one.
+
+The file maps the name of each part to its runs. A run that repeats them is added, and the pages show the median of all.
+A run of other code, of other peers or on another kind of machine replaces them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import statistics
+from collections.abc import Sequence
+from itertools import chain
+from typing import Any, Final
+
+from measuring import FOLDER
+
+PATH = FOLDER / "results" / "published.json"
+MEASURED_FOLDERS: Final = ("bench", "client/holdfast", "coordinator")
+TOTALS: Final = ("rounds", "samples", "locks_lost", "locks_held")
+WORST_CASES: Final = ("max_ms", "stolen_cores", "other_cores")
+
+Part = dict[str, Any]
+"""The measurements of one part in one run, with the facts about that run."""
+Runs = dict[str, list[Part]]
+
+
+def read() -> Runs:
+    return json.loads(PATH.read_text()) if PATH.exists() else {}
+
+
+def add_run(results: dict[str, Part]) -> None:
+    """Store each part of a run, beside the earlier runs that it repeats."""
+    runs = read()
+    for name, part in results.items():
+        repeated = [earlier for earlier in runs.get(name, []) if is_repetition(part, earlier)]
+        runs[name] = [*repeated, part]
+    PATH.write_text(json.dumps(runs, indent=1) + "\n")
+
+
+def digest_code() -> str:
+    """Return a digest of the product and the benchmark. Unlike the commit, it stays the same when figures are published."""
+    digest = hashlib.sha256()
+    for folder in MEASURED_FOLDERS:
+        for path in sorted((FOLDER.parent / folder).rglob("*.py")):
+            if not path.is_relative_to(FOLDER / "scratch"):
+                digest.update(path.read_bytes())
+    return digest.hexdigest()
+
+
+def is_repetition(part: Part, earlier: Part) -> bool:
+    is_same_software = all(
+        part.get(fact) == earlier.get(fact) for fact in ("code", "versions", "quick")
+    )
+    is_same_machine = all(
+        part["machine"][fact] == earlier["machine"][fact] for fact in ("cpu", "cores", "python")
+    )
+    return is_same_software and is_same_machine
+
+
+def combine(values: Sequence[Any], field: str = "") -> Any:
+    """Combine the runs of a part, or their values of one field, into one value of the same shape.
+
+    A figure becomes the median of the runs. Counts are added and worst cases are kept, because a median would hide a lost lock.
+    The rounds of all runs are joined in order, so that a ratio still compares rates of the same round. Labels and time series
+    are those of the first run.
+    """
+    first = values[0]
+    if isinstance(first, dict):
+        return {key: combine([each[key] for each in values if key in each], key) for key in first}
+    if field == "rows":
+        return [combine(rows) for rows in zip(*values, strict=True)]
+    if field == "rates":
+        return list(chain.from_iterable(values))
+    if field in TOTALS:
+        return sum(values)
+    if field in WORST_CASES:
+        return max(values)
+    if isinstance(first, int | float) and len(set(values)) > 1:
+        return statistics.median(values)
+    return first
