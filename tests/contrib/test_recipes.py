@@ -30,7 +30,10 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guide" / "frameworks.md"
-(HANDLER,) = re.findall(r"```python\n([^`]*@hf\.payment[^`]*)```", (ROOT / "README.md").read_text())
+LEDGER_PAGE = PAGE.with_name("ledger.md")
+(HANDLER,) = re.findall(
+    r"```python\n([^`]*\ndef collect\([^`]*?)\nassert ", LEDGER_PAGE.read_text()
+)
 
 
 def run_recipe(heading: str, names: dict[str, Any], *edits: tuple[str, str]) -> dict[str, Any]:
@@ -73,10 +76,11 @@ class Shop:
         self.provider = PaymentProvider(lambda point: self.faults.pop(point, lambda: None)())
 
     def start_replica(self) -> TestClient:
-        """Start a replica that serves the guide's FastAPI endpoint with the payment handler from the README."""
+        """Start a replica that serves the guide's FastAPI endpoint with the payment handler from the ledger guide."""
         hf = self.stack.enter_context(holdfast.connect_sync(self.address))
-        names = {"holdfast": holdfast, "hf": hf, "provider": self.provider, "ledger": Mock()}
-        exec(compile(HANDLER, "README.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
+        names = {name: getattr(holdfast, name) for name in holdfast.__all__}
+        names |= {"timedelta": timedelta, "hf": hf, "provider": self.provider, "ledger": Mock()}
+        exec(compile(HANDLER, LEDGER_PAGE.name, "exec", dont_inherit=True), names)  # noqa: S102 - our own page
         page = run_recipe("FastAPI", names | {"authenticate": authenticate})
         return self.stack.enter_context(TestClient(page["app"]))
 

@@ -87,7 +87,9 @@ def test_program_of_a_page_prints_the_output_shown(
 
 def test_readme_figures_match_performance_page() -> None:
     performance = (ROOT / "docs" / "internals" / "performance.md").read_text()
-    (table,) = re.findall(r"^\| +\| Holdfast \|.*\n(?:\|.*\n)+", README.read_text(), re.MULTILINE)
+    (table,) = re.findall(
+        r"^\| median \| Holdfast \|.*\n(?:\|.*\n)+", README.read_text(), re.MULTILINE
+    )
     cells = re.findall(r"\| ([\d.,]+)(?: ms)?(?= \|)", table)
     assert cells
     for figure in cells:

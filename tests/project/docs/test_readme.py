@@ -167,18 +167,7 @@ def test_commands_work_in_the_order_given(tmp_path: Path) -> None:
     assert (tmp_path / "machine" / "etc" / "holdfast" / "cluster.yml").exists()
 
 
-def count_words(link: str) -> int:
-    """Return the length of a linked page, or only of the section that the link names."""
-    path, _, anchor = link.partition("#")
-    text = (ROOT / path).read_text()
-    if anchor:
-        heading = anchor.replace("-", r"\W+")
-        (text,) = [each for each in text.split("\n## ") if re.match(heading, each, re.IGNORECASE)]
-    return len(text.split())
-
-
-def test_longest_way_from_the_readme_to_a_handler_has_under_5000_words() -> None:
-    steps = re.findall(r"^\d\. .*", README, re.MULTILINE)
-    lengths = [max(map(count_words, re.findall(r"\]\((.*?)\)", step))) for step in steps]
-    assert len(lengths) == 3
-    assert len(README.split()) + sum(lengths) < 5000
+def test_finding_of_the_checker_is_the_one_that_its_guide_shows() -> None:
+    """tests/testing/test_checker_page.py compares the guide with the checker's real output."""
+    (finding,) = re.findall(r"^```text\n.*?^```$", README, re.MULTILINE | re.DOTALL)
+    assert finding in (ROOT / "docs/guide/checking-a-handler.md").read_text()
