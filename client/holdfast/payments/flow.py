@@ -332,7 +332,7 @@ class PaymentCall(OnceCall):
             self._note_user_error(handled, type(handled))
             handled.add_note(
                 f"{source} returned {value!r} while it handled {type(cause).__name__}, after which money may have moved, "
-                f"so {self.keys[0]!r} has no outcome; catch only the provider's definite refusal, and let other errors pass"
+                f"so {self.keys[0]!r} has no outcome; catch only the provider's definite refusal, and re-raise other errors"
             )
             raise handled
 

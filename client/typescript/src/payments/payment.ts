@@ -353,7 +353,7 @@ export class PaymentCall extends OnceCall {
     if (!isSuspect) return sent;
     // This is the handler's failure, so it does not stop a reconciler as an error of the cluster would.
     throw (this.userError = new UnknownOutcome(
-      `the handler has declined '${this.key}' for ${inspect(sent.reason)}, after which money may have moved; catch only the provider's definite refusal, and let other errors pass`,
+      `the handler has declined '${this.key}' for ${inspect(sent.reason)}, after which money may have moved; catch only the provider's definite refusal, and rethrow other errors`,
     ));
   }
 
