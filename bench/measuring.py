@@ -180,6 +180,14 @@ class Tape:
 # -- the report ------------------------------------------------------------------------------------
 
 
+def flush_disks() -> None:
+    """Write out what earlier work has written or deleted.
+
+    Otherwise the kernel does so minutes later, during a measurement, and every sync then waits for hundreds of milliseconds.
+    """
+    os.sync()
+
+
 def machine_facts(directory: Path) -> dict[str, Any]:
     """What somebody needs to know who compares figures with those of another machine."""
     cpu = next(

@@ -23,6 +23,7 @@ from measuring import (
     FOLDER,
     busy_seconds,
     family,
+    flush_disks,
     percentile,
     say,
     stolen_seconds,
@@ -163,6 +164,7 @@ async def compare(
     title: str, contenders: Mapping[str, Contender], rounds: int, seconds: float
 ) -> dict[str, Any]:
     """Warm up and measure the contenders, and return a summary of each by name."""
+    flush_disks()
     try:
         for contender in contenders.values():
             await measure_window(contender, min(seconds, 1.0))

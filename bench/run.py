@@ -26,7 +26,7 @@ from typing import Any
 import published
 import report
 from fleet import PARTS
-from measuring import FOLDER, family, machine_facts, parser, say
+from measuring import FOLDER, family, flush_disks, machine_facts, parser, say
 
 NAMED_PARTS = ("failover", "sustained")
 """The parts that run only when they are named or published. Each has a program of that name."""
@@ -71,6 +71,7 @@ def end(process: subprocess.Popen[str], seconds_max: float) -> None:
 
 def measure_part(name: str, arguments: argparse.Namespace) -> dict[str, Any]:
     quick = ["--quick"] if arguments.quick else []
+    flush_disks()
     if name in NAMED_PARTS:
         return run_step([f"{name}.py", *quick], arguments.directory)
     return run_step(["fleet.py", name, *quick], arguments.directory)[name]
