@@ -1,5 +1,6 @@
-"""Fail each handler at every point, and check that money moves at most once and that the ledger agrees with Stripe.
+"""Test each handler with crashes, timeouts, late requests and duplicates.
 
+Money must move at most once, and the ledger must agree with Stripe.
 The handlers get a mock and a ledger of their own. The arguments name scenarios; without any, all of them run.
 """
 
