@@ -8,8 +8,10 @@ from __future__ import annotations
 import inspect
 import re
 import uuid
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from holdfast.once.flow import NOT_DONE
@@ -25,7 +27,14 @@ if TYPE_CHECKING:
 _FIELD_DEPTH_MAX: Final = 5
 """How deep an idempotency key may lie in a call. `post(**{"options": {"headers": {"Idempotency-Key": key}}})` needs four."""
 
-_OTHER_KEY_NAME: Final = re.compile(r"(\bkey|request.?(id|key))$", re.IGNORECASE)
+_PARTS_MAX: Final = 100
+"""How many items of one container are read. An argument may lead to a whole catalogue, and every scenario reads it again."""
+
+_VALUES_MAX: Final = 500
+"""How many values of one call are read, the outermost first."""
+
+_OTHER_KEY_NAME: Final = re.compile(r"(^(kwargs\.)?key|request.?(id|key))$", re.IGNORECASE)
+"""Matches `key` only as a whole argument, because `X-API-Key` and `credentials.key` are no idempotency keys."""
 
 
 @dataclass(eq=False)
@@ -151,22 +160,34 @@ class Evidence:
         return [type(run.outcome) for run in self.runs if run.name == BOOK]
 
 
-def _list_fields(value: object, path: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
-    """Yield the dotted name and the text of each string, number and UUID in `value`."""
-    if isinstance(value, str | bytes | int | float | uuid.UUID):
-        yield ".".join(path), str(value)
-    elif len(path) < _FIELD_DEPTH_MAX:
-        for name, part in _read_parts(value).items():
-            yield from _list_fields(part, (*path, str(name)))
+def _list_fields(arguments: Mapping[str, object]) -> Iterator[tuple[str, str]]:
+    """Yield the dotted name and the text of the strings, numbers and UUIDs in a call's arguments."""
+    unread: deque[tuple[tuple[str, ...], object]] = deque([((), arguments)])
+    for _ in range(_VALUES_MAX):
+        if not unread:
+            return
+        path, value = unread.popleft()
+        try:
+            # `isinstance` would evaluate a lazy object.
+            if issubclass(type(value), str | bytes | int | float | uuid.UUID):
+                yield ".".join(path), str(value)
+            elif len(path) < _FIELD_DEPTH_MAX:
+                for name, part in islice(_list_parts(value), _PARTS_MAX):
+                    unread.append(((*path, str(name)), part))
+        except Exception as error:  # noqa: BLE001 - the handler has not made this read, so it must not get the error
+            yield ".".join(path), f"<unreadable: {type(error).__name__}>"
 
 
-def _read_parts(value: object) -> Mapping[Any, object]:
-    """Return the items of a container, or the public attributes of another object."""
-    if isinstance(value, Mapping):
-        return dict(value)
-    if isinstance(value, list | tuple):
-        return dict(enumerate(value))
-    attributes = dict(getattr(value, "__dict__", ()))
-    for name in getattr(type(value), "__match_args__", ()):  # a dataclass or struct with slots
-        attributes[name] = getattr(value, name, None)
-    return {name: part for name, part in attributes.items() if not name.startswith("_")}
+def _list_parts(value: Any) -> Iterator[tuple[object, object]]:
+    """Yield the items of a container, or the stored public attributes of another object. No property runs."""
+    kind = type(value)
+    if issubclass(kind, Mapping):
+        yield from value.items()
+    elif issubclass(kind, list | tuple):
+        yield from enumerate(value)
+    else:
+        attributes = dict(getattr(value, "__dict__", ()))
+        for name in getattr(kind, "__match_args__", ()):  # a dataclass or struct with slots
+            if inspect.ismemberdescriptor(getattr(kind, name, None)):
+                attributes[name] = getattr(value, name, None)
+        yield from ((name, part) for name, part in attributes.items() if not name.startswith("_"))
