@@ -158,13 +158,19 @@ class SocketGuard:
         register_for_fork_reset(self)
 
     def _reset_after_fork(self) -> None:
-        if self._is_same_socket():
+        if not self._is_same_socket():
+            return
+        try:
             placeholder = os.open(os.devnull, os.O_RDWR)
-            os.dup2(placeholder, self._descriptor, inheritable=False)
-            os.close(placeholder)
+        except OSError:
+            return  # as in a chroot; an error would break every child, though few return into a call
+        os.dup2(placeholder, self._descriptor, inheritable=False)
+        os.close(placeholder)
 
     def _is_same_socket(self) -> bool:
-        """Return whether the descriptor has been neither closed nor reused."""
+        """Return whether the descriptor is known to have been neither closed nor reused."""
+        if self._identity.st_ino == 0:  # without inode numbers, all sockets look the same
+            return False
         try:
             return os.path.samestat(os.fstat(self._descriptor), self._identity)
         except OSError:

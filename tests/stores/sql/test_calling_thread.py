@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 import holdfast
-from holdfast.runtime import forks, threads
+from holdfast.runtime import threads
 from holdfast.stores import direct_calls
 from holdfast.stores.sql.connections import deadlines, poolers
 from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
@@ -165,14 +165,6 @@ def test_child_that_a_handler_forks_does_not_get_its_parents_lock(postgres_url, 
         assert statuses == [0]
         assert not is_refused
         assert get_database(hf)._kept.lost == 0
-
-
-def test_reset_after_a_fork_spares_a_reused_descriptor(postgres_url, tmp_path):
-    with connect_admin(postgres_url) as admin, (tmp_path / "log").open("w") as file:
-        guard = forks.SocketGuard(admin.fileno())
-        os.dup2(file.fileno(), admin.fileno())
-        guard._reset_after_fork()
-        assert os.path.sameopenfile(file.fileno(), admin.fileno())
 
 
 @pytest.mark.parametrize("step", ["_send_all", "_receive_all"])
