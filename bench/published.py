@@ -1,7 +1,7 @@
 """The published results, which keep every run of the same code, so that nobody can choose the better one.
 
 The file maps the name of each part to its runs. A run that repeats them is added, and the pages show the median of all.
-A run of other code, of other peers or on another kind of machine replaces them.
+A run of other code or on another kind of machine replaces them.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from measuring import FOLDER
 
 PATH = FOLDER / "results" / "published.json"
 MEASURED_FOLDERS: Final = ("bench", "client/holdfast", "coordinator")
+MACHINE_FACTS: Final = ("cpu", "cores", "file_system", "python", "python_build")
 TOTALS: Final = ("rounds", "samples", "locks_lost", "locks_held")
 WORST_CASES: Final = ("max_ms", "stolen_cores", "other_cores")
 
@@ -49,13 +50,12 @@ def digest_code() -> str:
 
 
 def is_repetition(part: Part, earlier: Part) -> bool:
-    is_same_software = all(
-        part.get(fact) == earlier.get(fact) for fact in ("code", "versions", "quick")
-    )
+    """Compare only facts about a whole run, so that parts which were measured together are kept or replaced together."""
+    is_same_code = all(part[fact] == earlier[fact] for fact in ("code", "quick"))
     is_same_machine = all(
-        part["machine"][fact] == earlier["machine"][fact] for fact in ("cpu", "cores", "python")
+        part["machine"][fact] == earlier["machine"][fact] for fact in MACHINE_FACTS
     )
-    return is_same_software and is_same_machine
+    return is_same_code and is_same_machine
 
 
 def combine(values: Sequence[Any], field: str = "") -> Any:

@@ -90,14 +90,14 @@ def publish(results: dict[str, published.Part]) -> None:
     """Publish the parts of a run, but those of the README only if all of them were measured."""
     quoted = [name for name in report.README_PARTS if name in results]
     if 0 < len(quoted) < len(report.README_PARTS):
-        say(f"not published, because another part of the README failed: {', '.join(quoted)}")
+        say(f"not published, because another part of the README is missing: {', '.join(quoted)}")
         results = {name: part for name, part in results.items() if name not in quoted}
     published.add_run(results)
     report.publish(published.read())
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Measure the chosen parts, saving each in latest.json as soon as it is complete, and return the number that failed."""
+    """Measure the chosen parts, saving each in latest.json as soon as it is complete, and return the number left unmeasured."""
     arguments.directory.mkdir(parents=True, exist_ok=True)
     facts = {
         "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
@@ -117,6 +117,9 @@ def run(arguments: argparse.Namespace) -> int:
         except (RuntimeError, subprocess.TimeoutExpired, ValueError) as error:
             say(f"FAILED: {name}: {error}")
             continue
+        except KeyboardInterrupt:
+            say(f"interrupted during {name}; keeping the parts before it")
+            break
         say(f"   {time.perf_counter() - began:.0f} s")
         latest.write_text(json.dumps(results, indent=1) + "\n")
     if arguments.publish:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -85,7 +86,7 @@ def test_repeated_runs_publish_their_median_instead_of_the_last(
     assert f" / {shown}.0 / " in report.PAGE.read_text()
 
 
-@pytest.mark.parametrize("change", [{"code": "newer"}, {"cores": 64}])
+@pytest.mark.parametrize("change", [{"code": "newer"}, {"cores": 64}, {"file_system": "tmpfs"}])
 def test_run_of_other_code_or_on_another_machine_replaces_the_earlier_runs(
     report, parts, publish, change
 ):
@@ -93,6 +94,21 @@ def test_run_of_other_code_or_on_another_machine_replaces_the_earlier_runs(
     set_p99(parts, 1640)
     publish("latency", **change)
     assert " / 1640.0 / " in report.PAGE.read_text()
+
+
+def test_new_version_of_one_peer_leaves_the_parts_of_the_readme_with_the_same_runs(
+    report, parts, publish
+):
+    publish("stores")
+    parts["stores"]["versions"]["PostgreSQL"] = "99"
+    publish("stores")
+    assert {len(report.published.read()[name]) for name in report.README_PARTS} == {2}
+
+
+def test_interrupted_run_publishes_its_finished_parts(report, parts, publish, monkeypatch):
+    monkeypatch.setattr("run.measure_part", Mock(side_effect=[parts["once"], KeyboardInterrupt]))
+    assert publish("once", "latency", "payments") == 2
+    assert list_new_parts(report) == {"once"}
 
 
 def test_lock_lost_in_one_of_three_runs_is_published(report, parts, publish):
