@@ -85,7 +85,7 @@ DATACENTER_LOADS: Final = {
     "lock cycles a second, 4 processes": DatacenterLoad(4, None, 1.5),
     "lock cycles a second, 32 processes": DatacenterLoad(32, None, 2.2),
 }
-README_PARTS: Final = ("datacenter", "shapes", "stores", "failover")
+README_PARTS: Final = ("datacenter", "shapes", "sustained", "stores", "failover")
 """The parts whose figures stand together in the README. They are published only together, so that they come from the same runs."""
 README_LATENCY: Final = "acquire, p50, at 200 a second"
 README_SHAPES: Final = ("256 tasks", "1 process")
@@ -418,6 +418,9 @@ def list_readme_rows(results: dict[str, Part]) -> Iterator[list[str]]:
     for label, *summaries in list_shape_rows(results["shapes"]):
         if label in README_SHAPES:
             yield [f"lock cycles a second, {label}", *map(format_rate, summaries)]
+
+    cells = (format_rate(results["sustained"][name]["saturation"]) for name in SUSTAINED_SYSTEMS)
+    yield ["the same, as the mean of a minute with snapshots", *cells, ""]
 
     hand_over = results["stores"]["comparisons"][HAND_OVER]
     cells = (format_rate(hand_over[name]) for name in ("holdfast", "peer"))
