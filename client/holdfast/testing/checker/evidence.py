@@ -106,7 +106,7 @@ class Evidence:
             self.runs[-1].fault = fault
 
     def note_call(self, point: Point, bookings: list[object], *, has_charged: bool) -> None:
-        """Record that the call at `point` has ended, and has left `bookings`."""
+        """Record the user's bookings after the call at `point`, and whether that call moved money."""
         run = self.runs[-1]
         run.bookings_after = bookings
         if run.fault is not None and run.fault.point.name == point.name:

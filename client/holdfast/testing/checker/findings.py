@@ -32,6 +32,6 @@ class UnsafeHandler(AssertionError):
 
 
 def describe(value: object) -> str:
-    """Return a result or an error as a step shows it."""
+    """Return the `repr` of a handler's result or error, shortened to fit one line of a finding."""
     text = "NOT_DONE" if value is NOT_DONE else repr(value)
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}..."

@@ -20,7 +20,7 @@ class Shop:
     roll_back: Callable[[], object]
     pays: bool
     returns_declines: bool | None = None
-    """Whether a `once` handler returns its declines. The first story decides."""
+    """Whether a `once` handler returns a decline instead of raising it. This is inferred from its first result."""
     is_deciding: bool | None = None
     """Whether the payment is still processing after a first call without faults."""
     stays_processing: bool | None = None

@@ -270,10 +270,10 @@ class Story:
                 await resolve(request())
             except Exception as error:  # noqa: BLE001 - its sender has given up, so only the story tells it
                 self._tell(f"the delayed request reaches the provider, and gets {error!r}.")
+                self._read_charges()
             else:
                 effect = ", and moves money" if self._read_charges() else ""
                 self._tell(f"the delayed request reaches the provider{effect}.")
-            self._read_charges()
 
     # -- observations
 
