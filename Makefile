@@ -112,10 +112,11 @@ bench: $(VENV)/.ready-to-measure ## measure lock cycles and latency beside etcd 
 	$(BIN)/python bench/run.py $(ARGS)
 
 # Published figures are measured on a Python built with profile-guided optimization, such as Debian's.
+# A run in which one part fails still publishes the others, so the plots are redrawn in either case.
 bench-publish: ## run the whole benchmark and rewrite the figures in the manual; use an idle machine (ARGS="--only payments")
 	@$(MAKE) --no-print-directory VENV=$(OPTIMIZED_VENV) PYTHON="$(OPTIMIZED)" $(OPTIMIZED_VENV)/.ready-to-measure
-	$(OPTIMIZED_VENV)/bin/python bench/run.py --publish $(ARGS)
-	$(OPTIMIZED_VENV)/bin/python tools/pages/pictures.py
+	$(OPTIMIZED_VENV)/bin/python bench/run.py --publish $(ARGS); status=$$?; \
+	$(OPTIMIZED_VENV)/bin/python tools/pages/pictures.py && exit $$status
 
 bench-harness: $(VENV)/.ready-to-develop ## measure the speed of the simulator and of the linearizability checker
 	$(BIN)/python bench/in_process/simulator.py

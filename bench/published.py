@@ -50,7 +50,10 @@ def digest_code() -> str:
 
 
 def is_repetition(part: Part, earlier: Part) -> bool:
-    """Compare only facts about a whole run, so that parts which were measured together are kept or replaced together."""
+    """Return whether both runs of a part measured the same code, for the same duration, on the same kind of machine.
+
+    Only facts about a whole run count, so that parts which were measured together are kept or replaced together.
+    """
     is_same_code = all(part[fact] == earlier[fact] for fact in ("code", "quick"))
     is_same_machine = all(
         part["machine"][fact] == earlier["machine"][fact] for fact in MACHINE_FACTS
