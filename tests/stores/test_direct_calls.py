@@ -7,10 +7,12 @@ import gc
 import hashlib
 import json
 import os
+import select
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import redis
@@ -209,6 +211,21 @@ def test_forked_child_has_its_own_fast_path_and_leaves_that_of_its_parent_intact
 def test_child_that_a_handler_forks_gets_neither_the_lock_nor_the_response(hf, loop_calls, step):
     fork_during_acquire(hf, "k", step)
     assert loop_calls == []
+
+
+@on_redis
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_child_is_refused_although_redis_py_polls_the_socket_that_it_has_dropped(hf, monkeypatch):
+    parent = os.getpid()
+
+    # This is what the parser for hiredis does. An error from a function of this module would count as the signal handler's.
+    poll_dropped_socket = partial(select.poll().register, None)
+
+    def choose_can_read(connection):
+        return (lambda: False) if os.getpid() == parent else poll_dropped_socket
+
+    monkeypatch.setattr(redis.Connection, "can_read", property(choose_can_read))
+    fork_during_acquire(hf, "k", "choose_can_read")
 
 
 @pytest.mark.parametrize("url", ["memory"], indirect=True)

@@ -92,7 +92,7 @@ class DirectConnections:
             self.close_all()
             is_rejected = isinstance(error, NoScriptError) or classify_script_error(error)
             return error if is_sent and not is_rejected else NotSent(str(error))
-        except (AttributeError, ValueError) as error:
+        except (AttributeError, TypeError, ValueError) as error:
             if not self._is_inherited or is_from_signal_handler(error):
                 raise
             return NotSent(INHERITED_MESSAGE)  # redis-py was disconnected in the middle of a call
