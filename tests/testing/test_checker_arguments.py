@@ -75,6 +75,18 @@ def test_correct_handler_passes_with_arguments_that_raise_or_load_data_when_read
     assert loaded == []
 
 
+def test_bytes_in_a_request_are_not_passed_to_str_which_warns_under_the_option_b(hf):
+    converted = []
+
+    class Bytes(bytes):
+        def __str__(self):
+            converted.append(self)
+            return repr(self)
+
+    check(hf, {Bytes(b"signature"): Bytes(b"\xff")}, sends_key=True)
+    assert converted == []
+
+
 def test_handler_that_sends_only_an_api_key_is_told_to_send_the_idempotency_key(hf):
     with pytest.raises(UnsafeHandler, match=r"saw no idempotency key.*Send current_grant"):
         check(hf, {"X-API-Key": "test", "credentials": {"key": "test"}}, sends_key=False)

@@ -170,12 +170,19 @@ def _list_fields(arguments: Mapping[str, object]) -> Iterator[tuple[str, str]]:
         try:
             # `isinstance` would evaluate a lazy object.
             if issubclass(type(value), str | bytes | int | float | uuid.UUID):
-                yield ".".join(path), str(value)
+                yield ".".join(path), _to_text(value)
             elif len(path) < _FIELD_DEPTH_MAX:
                 for name, part in islice(_list_parts(value), _PARTS_MAX):
-                    unread.append(((*path, str(name)), part))
+                    unread.append(((*path, _to_text(name)), part))
         except Exception as error:  # noqa: BLE001 - the handler has not made this read, so it must not get the error
             yield ".".join(path), f"<unreadable: {type(error).__name__}>"
+
+
+def _to_text(value: Any) -> str:
+    """Return `value` as text. Bytes are decoded, because `str` warns about them under `python -b`."""
+    if issubclass(type(value), bytes):
+        return str(value, errors="backslashreplace")
+    return str(value)
 
 
 def _list_parts(value: Any) -> Iterator[tuple[object, object]]:
