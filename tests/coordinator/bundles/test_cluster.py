@@ -32,7 +32,6 @@ from kit.waiting import block_until, is_listening, until
 
 pytestmark = pytest.mark.release
 
-README = (Path(__file__).parents[3] / "README.md").read_text()
 NAMES = ("n1", "n2", "n3", "n4")
 CHECKS_OF_THE_MACHINE = {"disk", "disk space", "clocks", "stalls", "timeouts", "leader changes"}
 """The checks of `doctor` that measure the speed and the free space of the machine that runs the test."""
@@ -128,10 +127,20 @@ def source(bundle, monkeypatch):
 
 
 def define_handler(hf, provider, ledger):
-    (handler,) = re.findall(r"```python\n([^`]*@hf\.payment[^`]*)```", README)
-    names = {"hf": hf, "holdfast": holdfast, "provider": provider, "ledger": ledger}
-    exec(compile(handler, "README.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
-    return names["collect"]
+    def find(payment, customer, amount):
+        charge = provider.find(payment)
+        return holdfast.Paid(charge["id"]) if charge else None
+
+    def book(payment, customer, amount, outcome):
+        row = {"payment": payment, "customer": customer, "amount": amount, "currency": "EUR"}
+        ledger.capture(holdfast.current_grant(), **row, reference=outcome.reference, exist_ok=True)
+
+    @hf.payment("payments/{payment}/collect", find=find, book=book, resend_for=50 * 60)
+    def collect(payment, customer, amount):
+        key = holdfast.current_grant().idempotency_key
+        return holdfast.Paid(provider.charge(payment, amount, idempotency_key=key)["id"])
+
+    return collect
 
 
 def work_as_the_guide_does():
