@@ -337,7 +337,8 @@ class LiveRun:
         say("final check: a new client acquires every key")
         await self._run_final_check(urls)
         self._result.history = read_histories(sorted(self._directory.glob("*.jsonl")))
-        verdicts.check_activity(self._result, {each.kind for each in faults + others}, phases)
+        planned = {each.kind for each in faults + others}
+        verdicts.check_activity(self._result, planned, phases, has_one_server=bool(options.store))
 
     async def _inject_faults(
         self, nemesis: ClientNemesis, faults: list[Fault], begin: int, end: int

@@ -74,17 +74,25 @@ def check_history(result: LiveResult, *, tokens_rise: bool = True) -> None:
     result.doubts += doubts
 
 
-def check_activity(result: LiveResult, planned: set[str], phases: tuple[int, int, int]) -> None:
+def check_activity(
+    result: LiveResult,
+    planned: set[str],
+    phases: tuple[int, int, int],
+    *,
+    has_one_server: bool = False,
+) -> None:
     """Mark a run as inconclusive unless each `planned` kind of fault had an effect, and clients were served in every phase.
 
     `phases` says when the faults began, the healing began and the clients stopped, in nanoseconds since the run began.
+    A run that only kills its one server needs no answers during the faults, because the restarts can fill that whole phase.
     """
+    is_outage = has_one_server and planned == {"kill"}
     answered, rates = result.history.answer_times(), []
     periods = itertools.pairwise((min(answered, default=0), *phases))
     for name, (low, high) in zip(("before", "during", "after"), periods, strict=True):
         rate = sum(low <= at < high for at in answered) / max((high - low) / SECOND, 0.001)
         rates.append(f"{rate:.0f} {name}")
-        if rate < RESPONSES_PER_SECOND_MIN:
+        if rate < RESPONSES_PER_SECOND_MIN and not (is_outage and name == "during"):
             result.doubts.append(f"only {rate:.1f} answers a second {name} the faults")
     result.facts.append(f"faults from {phases[0] / SECOND:.1f} s to {phases[1] / SECOND:.1f} s")
     result.facts.append(f"answers a second: {', '.join(rates)} the faults")

@@ -361,6 +361,25 @@ def test_inconclusive_run_gets_unknown_verdict(planned, healing, doubts) -> None
     assert (result.verdict, result.doubts) == ("unknown" if doubts else "valid", doubts)
 
 
+@pytest.mark.parametrize(
+    ("planned", "has_one_server", "missed_phases"),
+    [
+        ({"kill"}, True, ["after"]),
+        ({"kill"}, False, ["during", "after"]),
+        ({"kill", "pause"}, True, ["during", "after"]),
+    ],
+)
+def test_only_a_killed_single_server_may_be_silent_and_only_during_the_faults(
+    planned, has_one_server, missed_phases
+):
+    result = LiveResult(history=busy_history(), fired=Counter(planned))
+    phases = (10 * SECOND, 19 * SECOND, 21 * SECOND)
+    judge.check_activity(result, planned, phases, has_one_server=has_one_server)
+    assert result.doubts == [
+        f"only 0.0 answers a second {name} the faults" for name in missed_phases
+    ]
+
+
 async def test_run_reports_a_failed_client_and_a_key_that_stays_locked(tmp_path, monkeypatch):
     async def start(clients: ClientPool) -> None:
         clients.harness_errors.append("a client ended with 1")
