@@ -98,7 +98,9 @@ def lose_the_lock() -> None:
     """No connection answers again, and the process exits with a driver's call still waiting."""
     database.ROUND_TRIP_SECONDS = 600
     lost = Event()
-    hf = holdfast.connect_sync(build_target(), ttl=3.0, timeout=1.0)
+    with holdfast.connect_sync(build_target(), timeout=PATIENCE_SECONDS) as patient:
+        assert patient.acquire_lock("first")  # creating the tables can outlast the timeout below
+    hf = holdfast.connect_sync(build_target(), ttl=3.0, timeout=3.0)
     with pytest.raises(holdfast.LockLost), hf.lock("held", wait=30, on_lost=lambda _: lost.set()):  # noqa: PT012
         ask_for_silence()
         assert lost.wait(PATIENCE_SECONDS)
