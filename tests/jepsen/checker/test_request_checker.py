@@ -176,8 +176,6 @@ def test_client_scenario_finds_no_violation_and_is_deterministic(
     [
         ("hopeful-renewals", 2, "longer than its acknowledged requests justify"),
         ("unknown-is-refused", 4, "settled while its outcome was unknown"),
-        ("direct-try-forgotten", 1, "stranded (repeat it with `python -m"),
-        ("direct-lease-from-receipt", 1, "is trusted for"),
         ("place-leaked", 3, "an idle client has"),
         ("finishing-last", 1, "acquires overtook the release"),
         ("admission-unbounded", 1, "requests are in flight"),
@@ -190,3 +188,18 @@ def test_simulation_detects_each_client_mutant_with_the_first_seed(
     result = run(0, run_options=BY_NAME[mutant].run_options(), fault_seconds=fault_seconds)
     assert result.verdict == "invalid"
     assert any(violation in reason for reason in result.reasons), result.reasons
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("mutant", "violation"),
+    [
+        ("direct-try-forgotten", "stranded (repeat it with `python -m"),
+        ("direct-lease-from-receipt", "is trusted for"),
+    ],
+)
+def test_simulation_detects_each_mutant_of_the_blocking_threads(mutant, violation):
+    """Threads switch at source lines, so every edit of the client changes which seeds find a mutant."""
+    options = BY_NAME[mutant].run_options()
+    results = (run(seed, run_options=options, fault_seconds=1) for seed in range(10))
+    assert any(violation in reason for result in results for reason in result.reasons)
