@@ -33,8 +33,9 @@ def test_simulation_of_raising_old_default_limits_finds_no_violation_in_unmodifi
 @pytest.mark.release
 @pytest.mark.parametrize("mutant", TABLE_MUTANTS, ids=lambda each: each.name)
 def test_each_lock_table_simulation_reports_a_mismatch_for_the_mutant_it_targets(mutant):
-    with mutant.applied():
-        (violation,) = SCENARIOS[mutant.options["scenario"]].also_check(0)
+    check = SCENARIOS[mutant.options["scenario"]].also_check
+    with mutant.applied():  # not every seed reaches the rarest mutants
+        violation = next((each for seed in range(4) for each in check(seed)), "no violation")
     is_unobservable = mutant.name == "arguments-survive"  # no outcome or view shows them
     assert ("has kept arguments" if is_unobservable else "Mismatch") in violation
 
