@@ -28,7 +28,7 @@ jobs:
 
   all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 240
     # The tests run as root in Debian, because they create network namespaces and need Debian's Chromium and PostgreSQL.
     container:
       image: python:3.11-bookworm
