@@ -54,6 +54,12 @@ PRIORITY_IN_FLIGHT_MAX: Final = 4_096
 WAITING_MAX: Final = 50_000
 """The maximum number of acquires from this node's callers that may be queued for locks."""
 
+REMEMBERED_ADMISSIONS: Final = 128
+"""The total at which the tenants' counts of recent admissions stop decaying.
+
+A full node admits almost nothing. If the counts fell to zero, it would forget which tenant filled it, and refuse them all.
+"""
+
 QUEUE_MS_MAX: Final = 500
 """The latency from admission to apply above which the node counts as overloaded.
 
@@ -123,7 +129,7 @@ class AdmissionController:
         self._last_retry_ns: dict[str, int] = {}
         """The latest future retry time assigned to each tenant, in nanoseconds."""
         self._recent_admissions: Counter[str] = Counter()
-        """The number of recently admitted operations per tenant, halved at each load sample."""
+        """The number of recently admitted operations per tenant, halved at each load sample down to `REMEMBERED_ADMISSIONS`."""
         self._throughput_samples: deque[tuple[int, int]] = deque(
             maxlen=THROUGHPUT_WINDOW_SAMPLES + 1
         )
@@ -181,9 +187,10 @@ class AdmissionController:
         self._last_retry_ns = {
             tenant: at_ns for tenant, at_ns in self._last_retry_ns.items() if at_ns > now_ns
         }
-        self._recent_admissions = Counter(
-            {name: count // 2 for name, count in self._recent_admissions.items() if count > 1}
-        )
+        if self._recent_admissions.total() > REMEMBERED_ADMISSIONS:
+            self._recent_admissions = Counter(
+                {name: count // 2 for name, count in self._recent_admissions.items() if count > 1}
+            )
         if self._samples_since_rejection == 0:
             self._retry_rate_fraction = max(RETRY_RATE_FRACTION_MIN, self._retry_rate_fraction / 2)
         elif self._samples_since_rejection >= OVERLOAD_COOLDOWN_SAMPLES:
