@@ -202,4 +202,6 @@ def test_simulation_detects_each_mutant_of_the_blocking_threads(mutant, violatio
     """Threads switch at source lines, so every edit of the client changes which seeds find a mutant."""
     options = BY_NAME[mutant].run_options()
     results = (run(seed, run_options=options, fault_seconds=1) for seed in range(10))
-    assert any(violation in reason for result in results for reason in result.reasons)
+    result = next(each for each in results if each.verdict != "valid")
+    assert result.verdict == "invalid"
+    assert any(violation in reason for reason in result.reasons), result.reasons

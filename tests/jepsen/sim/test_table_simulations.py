@@ -35,7 +35,7 @@ def test_simulation_of_raising_old_default_limits_finds_no_violation_in_unmodifi
 def test_each_lock_table_simulation_reports_a_mismatch_for_the_mutant_it_targets(mutant):
     check = SCENARIOS[mutant.options["scenario"]].also_check
     with mutant.applied():  # not every seed reaches the rarest mutants
-        violation = next((each for seed in range(4) for each in check(seed)), "no violation")
+        (violation,) = next(filter(None, map(check, range(4))), ["no violation"])
     is_unobservable = mutant.name == "arguments-survive"  # no outcome or view shows them
     assert ("has kept arguments" if is_unobservable else "Mismatch") in violation
 
