@@ -13,6 +13,7 @@ from holdfast.connection.retry import RepeatBudget
 from holdfast.locking.waiter import Waiter
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.checker.overload import CAPACITY, WAITERS_PER_KEY
+from holdfast_jepsen.sim.floods import check_floods
 from holdfast_jepsen.sim.node.server import NodeSettings
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
@@ -99,5 +100,6 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         model_checked_share=0.0,
         older_backup_share=0.0,
         on_start=_start_bursts,
+        also_check=check_floods,
     ),
 }

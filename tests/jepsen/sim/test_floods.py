@@ -1,0 +1,14 @@
+"""Tests of the simulation in which tenants flood a stalled node."""
+
+from holdfast_coordinator.node import admission
+from holdfast_jepsen.sim.floods import check_floods
+
+
+def test_flooded_node_refuses_only_the_tenant_that_filled_it():
+    assert check_floods(0) == []
+
+
+def test_node_that_forgets_who_filled_it_is_found(monkeypatch):
+    monkeypatch.setattr(admission, "REMEMBERED_ADMISSIONS", 0)
+    (violation,) = check_floods(0)
+    assert "a node filled by" in violation
