@@ -10,8 +10,8 @@ served already fill the capacity.
 Releases and renewals have an extra allowance: a rejected release prolongs other callers' waits, and a rejected renewal
 loses a healthy session.
 
-Tenants (authenticated identities) are isolated. A tenant below its share is admitted even when the node is full, and
-each tenant has its own retry schedule.
+A full node still admits a tenant (an authenticated identity) that is below its share of the recent admissions, and each
+tenant has its own retry schedule. Waiters admitted long ago count towards no share; only a quota limits them per tenant.
 
 The node supplies the time and a load sample four times a second.
 """
@@ -53,12 +53,6 @@ PRIORITY_IN_FLIGHT_MAX: Final = 4_096
 
 WAITING_MAX: Final = 50_000
 """The maximum number of acquires from this node's callers that may be queued for locks."""
-
-REMEMBERED_ADMISSIONS: Final = 128
-"""The total at which the tenants' counts of recent admissions stop decaying.
-
-A full node admits almost nothing. If the counts fell to zero, it would forget which tenant filled it, and refuse them all.
-"""
 
 QUEUE_MS_MAX: Final = 500
 """The latency from admission to apply above which the node counts as overloaded.
@@ -129,7 +123,7 @@ class AdmissionController:
         self._last_retry_ns: dict[str, int] = {}
         """The latest future retry time assigned to each tenant, in nanoseconds."""
         self._recent_admissions: Counter[str] = Counter()
-        """The number of recently admitted operations per tenant, halved at each load sample down to `REMEMBERED_ADMISSIONS`."""
+        """The number of recently admitted operations per tenant, halved at each load sample unless the log has stalled."""
         self._throughput_samples: deque[tuple[int, int]] = deque(
             maxlen=THROUGHPUT_WINDOW_SAMPLES + 1
         )
@@ -187,7 +181,8 @@ class AdmissionController:
         self._last_retry_ns = {
             tenant: at_ns for tenant, at_ns in self._last_retry_ns.items() if at_ns > now_ns
         }
-        if self._recent_admissions.total() > REMEMBERED_ADMISSIONS:
+        # A stalled node admits almost nothing, so decay would make it forget which tenant filled it.
+        if not self._is_stalled(applied, oldest_ns):
             self._recent_admissions = Counter(
                 {name: count // 2 for name, count in self._recent_admissions.items() if count > 1}
             )
@@ -213,6 +208,13 @@ class AdmissionController:
         retries = max(RETRIES_PER_SECOND_MIN, per_second * self._retry_rate_fraction)
         self._retry_spacing_ns = int(1e9 / retries)
         self._in_flight_peak = 0
+
+    def _is_stalled(self, applied: int, oldest_ns: int | None) -> bool:
+        """Return whether operations are in flight, and none was applied since the previous load sample."""
+        if oldest_ns is None or not self._throughput_samples:
+            return False
+        _, applied_before = self._throughput_samples[-1]
+        return applied == applied_before
 
     def _adjust_limit_to_demand(self) -> None:
         """Raise the in-flight limit if it is being used, or else lower it so that the next burst is throttled."""

@@ -204,22 +204,28 @@ def test_full_queues_of_one_tenant_leave_room_for_the_others(watched: Watched) -
     assert admits(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="other")
 
 
-@pytest.mark.parametrize(
-    "load",
-    [{"in_flight": IN_FLIGHT_MAX, "waiting": 0}, {"in_flight": 0, "waiting": WAITING_MAX}],
-    ids=["stalled log", "full queues"],
-)
-def test_node_that_stays_full_remembers_which_tenant_filled_it_last(load):
+def test_stalled_node_remembers_which_tenant_filled_it():
     admission = AdmissionController()
-    now_ns = 0
-    for crowd, other in (("a", "b"), ("b", "a")):
-        for _ in range(IN_FLIGHT_INITIAL):
-            assert admission.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant=crowd)
-        for _ in range(100):
-            now_ns += LOOK_MS * 1_000_000
-            admission.record_sample(now_ns, applied=0, oldest_ns=0 if load["in_flight"] else None)
-        assert not admission.try_admit(ACQUIRE, **load, tenant=crowd)
-        assert admission.try_admit(ACQUIRE, **load, tenant=other)
+    for _ in range(IN_FLIGHT_INITIAL):
+        assert admission.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant="crowd")
+    for sample in range(100):
+        admission.record_sample(sample * LOOK_MS * 1_000_000, applied=0, oldest_ns=0)
+    load = {"in_flight": IN_FLIGHT_MAX, "waiting": 0}
+    assert not admission.try_admit(ACQUIRE, **load, tenant="crowd")
+    assert all(admission.try_admit(ACQUIRE, **load, tenant="other") for _ in range(100))
+
+
+@pytest.mark.parametrize("applied_per_sample", [0, 1], ids=["idle", "advancing"])
+def test_node_with_full_queues_forgets_a_short_burst_within_two_seconds(applied_per_sample):
+    admission = AdmissionController()
+    for _ in range(100):
+        assert admission.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant="other")
+    for sample in range(2_000 // LOOK_MS):
+        now_ns = sample * LOOK_MS * 1_000_000
+        oldest_ns = now_ns if applied_per_sample else None
+        admission.record_sample(now_ns, applied=sample * applied_per_sample, oldest_ns=oldest_ns)
+    assert admission.try_admit(ACQUIRE, in_flight=0, waiting=WAITING_MAX - 1, tenant="crowd")
+    assert admission.try_admit(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="other")
 
 
 def test_redis_release_is_admitted_when_acquire_is_refused(watched: Watched) -> None:
