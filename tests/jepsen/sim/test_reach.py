@@ -27,7 +27,7 @@ def test_every_default_simulation_seed_is_valid(capsys):
 
 
 @pytest.mark.release
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(900)
 def test_default_simulation_seeds_pass_and_reach_every_tracked_rare_situation(capsys):
     code = main(["sim", "--seeds", str(reach.SEEDS_PER_ROUND), "--keep-going", "--jobs", "2"])
     assert code == 0, capsys.readouterr().out
