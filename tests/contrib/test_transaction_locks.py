@@ -22,6 +22,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import holdfast
 from holdfast.contrib.django import get_client
 from holdfast.fencing.sql import SqlGuard, fences_table
+from holdfast.testing import Cluster
 from kit.waiting import block_until, until
 
 from .test_kept_holds import Order, start_waiting, timed
@@ -439,7 +440,47 @@ def test_lock_that_is_lost_after_its_block_is_reported_and_the_commit_succeeds(t
     assert "lost the lock on 'k'" in caplog.text
 
 
+@only_django
+def test_transaction_that_becomes_unobservable_in_the_block_is_reported(shop, caplog):
+    with lock(shop):
+        transaction.set_autocommit(False, shop.database.alias)
+    assert state(shop) == "released"
+    assert "ends with its block, before its transaction: autocommit is off" in caplog.text
+
+
+@both
+def test_commit_succeeds_although_the_store_cannot_release_the_key(kind, tmp_path, caplog):
+    store_file = tmp_path / "locks.db"
+    with open_shop(kind, "sqlite:///:memory:", f"sqlite:///{store_file}") as shop:
+        with shop.database.begin():
+            take(shop)
+            shop.book("o")
+            shop.hf.close()
+            store_file.write_text("This is no longer a database.")
+        assert shop.database.execute("SELECT * FROM orders") == [("o",)]
+    assert "'k' may stay held until its lease ends" in caplog.text
+
+
 # -- taking keys again
+
+
+@only_django
+def test_nested_lock_outside_any_django_transaction_is_refused(shop):
+    with lock(shop), pytest.raises(holdfast.NotAcquired):
+        take(shop)
+    assert state(shop) == "released"
+
+
+@only_alchemy
+def test_end_of_a_nested_block_does_not_free_the_keys_that_the_outer_block_has_borrowed(shop):
+    session = shop.database.session()
+    session.begin()
+    take(shop, "x")
+    with lock(shop, ["x", "y"]):
+        session.commit()
+        take(shop, "y")
+        assert {state(shop, key) for key in "xy"} == {"held"}
+    assert {state(shop, key) for key in "xy"} == {"released"}
 
 
 @both
@@ -638,7 +679,54 @@ async def test_cancelled_block_keeps_its_key_until_the_session_closes(locks):
         assert describe(await client.read_lock("k")) == "failed"
 
 
+async def test_async_lock_outside_any_django_transaction_ends_with_its_block(locks):
+    async with holdfast.connect(locks.address) as client:
+        async with client.lock("k", transaction=True):
+            assert await client.is_locked("k")
+        assert describe(await client.read_lock("k")) == "released"
+
+
+async def test_block_that_is_cancelled_while_it_releases_borrowed_keys_frees_all_keys():
+    async with Cluster() as cluster, AsyncSession() as session:
+        client = cluster.connect(ttl=600)
+
+        async def work():
+            await session.begin()
+            async with client.lock("x", transaction=session):
+                pass
+            async with client.lock(["x", "y"], transaction=session):
+                await session.commit()
+                cluster.partition(client)
+                has_committed.set()
+
+        has_committed = asyncio.Event()
+        worker = asyncio.create_task(work())
+        await has_committed.wait()
+        await cluster.settle()
+        assert set(cluster.held()) == {"x", "y"}
+        worker.cancel()
+        cluster.heal()
+        await cluster.advance(30)
+        assert (worker.cancelled(), cluster.held()) == (True, {})
+
+
 # -- refusals
+
+
+@both
+def test_locked_function_raises_if_its_key_is_held(shop, locks):
+    work = shop.hf.locked("k", wait=0, **options_of(shop))(fail)
+    with locks.client() as other, other.lock("k"), pytest.raises(holdfast.NotAcquired):
+        work()
+
+
+@only_alchemy
+def test_locked_checks_a_given_session_when_it_decorates(shop):
+    with pytest.raises(TypeError, match="gives no current Session"):
+        shop.hf.locked("k", transaction=shop.database.engine)(fail)
+    with Session() as session, session.begin():
+        shop.hf.locked("k", transaction=session)(lambda: None)()
+        assert state(shop) == "held"
 
 
 @only_alchemy
