@@ -243,6 +243,16 @@ async def test_first_grant_has_no_previous_holder_and_the_next_reports_the_relea
         assert second.previous == holdfast.Previous(first.token, "released")
 
 
+async def test_next_holder_learns_that_the_previous_block_has_raised(clients, key):
+    client = clients()
+    for _ in range(ROUNDS):  # later rounds have an open connection, and thus the fast path
+        with pytest.raises(TimeoutError):
+            async with client.lock(key) as first:
+                raise TimeoutError
+        async with client.lock(key) as second:
+            assert second.previous == holdfast.Previous(first.token, "released", failed=True)
+
+
 async def test_reentrant_acquire_is_refused(clients: Clients, raw: Raw, key: str) -> None:
     client = clients()
     assert await client.acquire_lock(key)

@@ -112,7 +112,26 @@ async def test_child_tasks_release_what_a_large_batch_was_granted_and_nothing_el
     assert count == sum(await asyncio.gather(*map(release, repeated))) == len(numbers)
 
 
+async def test_child_of_an_earlier_holder_releases_the_lock_of_another_task(hf):
+    async def run(name):
+        return getattr(hf, name)(KEY)
+
+    assert await run("acquire_lock")
+    assert await run("release_lock")
+    assert await asyncio.create_task(run("acquire_lock"))
+    assert await asyncio.create_task(run("release_lock"))
+    assert not hf.is_locked(KEY)
+
+
 class TestPoolThreads:
+    def test_refused_key_object_releases_nothing_on_a_thread_that_never_asked(self, hf, threads):
+        granted, refused = new_key(), new_key()
+        assert hf.acquire_lock(granted)
+        assert threads[0](hf.acquire_lock, refused) is False
+        assert threads[1](hf.release_lock, refused) is False
+        assert hf.is_locked(KEY)
+        assert threads[1](hf.release_lock, granted)
+
     def test_granted_key_object_releases_on_a_thread_that_was_refused(self, hf, threads, caplog):
         granted, refused = new_key(), new_key()
         assert threads[0](hf.acquire_lock, granted)
