@@ -228,6 +228,15 @@ def test_node_with_full_queues_forgets_a_short_burst_within_two_seconds(applied_
     assert admission.try_admit(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="other")
 
 
+def test_tenant_that_has_left_no_longer_reduces_the_share_of_the_others():
+    admission = AdmissionController()
+    assert admission.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant="gone")
+    admission.record_sample(0, applied=1, oldest_ns=None)
+    for tenant in ["crowd"] * 80 + ["other"] * 20:
+        assert admission.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant=tenant)
+    assert admission.try_admit(ACQUIRE, in_flight=IN_FLIGHT_MAX, waiting=0, tenant="other")
+
+
 def test_redis_release_is_admitted_when_acquire_is_refused(watched: Watched) -> None:
     release, acquire = RedisWrite("k", None), RedisWrite("l", b"me")
     admitted = [

@@ -6,7 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from holdfast.table.limits.definitions import Limits, Quota
-from holdfast.table.operations import Acquire, Barrier, Release, SetRedisDatabases
+from holdfast.table.operations import Acquire, Barrier, Release, SetRedisDatabases, Terms
 from holdfast.table.outcomes import Granted
 from holdfast_coordinator.redis import databases
 from holdfast_coordinator.redis.protocol import NULL_ARRAY, OK
@@ -52,10 +52,13 @@ async def test_databases_sharing_one_keyspace_contend_for_the_same_lock_and_log_
     assert port.databases.list_shared_in_use() == (1,)
 
 
-async def test_lock_taken_before_databases_are_separated_blocks_its_key_in_every_database(node):
+@pytest.mark.parametrize("mode", ["exclusive", "shared"])
+async def test_lock_taken_before_databases_are_separated_blocks_its_key_in_every_database(
+    node, mode
+):
     zero, one, two = await clients(Port(node), 0, 1, 2)
     await one("SET", "k", "me", "NX", "PX", 5_000)
-    native = node.apply(Acquire(("native",), "native", 5_000))
+    native = node.apply(Acquire(("native",), "native", 5_000, terms=Terms(mode)))
     node.apply(SEPARATE)
     assert await one("PEXPIRE", "k", 9_000) == 1
     assert await one("SET", "k", "successor", "XX") == OK

@@ -120,6 +120,14 @@ def test_top_sessions_lists_holders_first_then_waiters_then_idle_sessions(table:
     assert list(search.found) == [CAROL, BOB, ALICE]
 
 
+def test_top_sessions_does_not_rank_a_session_by_a_key_that_the_caller_may_not_read(table):
+    table.do(Acquire(("secret",), BOB), Acquire(("k",), CAROL))
+    search = TopSessionsSearch(lambda session: True, 10, 2, permits=lambda key: key == "k")
+    while not search.step(table.machine.state):
+        pass
+    assert list(search.found) == [CAROL, ALICE, BOB]
+
+
 def test_a_wait_chain_ends_at_the_holder_who_waits_for_nothing(table: Table) -> None:
     table.do(Acquire(("a",), ALICE, context="1"), Acquire(("b",), BOB), Acquire(("c",), CAROL))
     table.do(Acquire(("b",), ALICE, context="1", wait_ms=WAIT), Acquire(("c",), BOB, wait_ms=WAIT))

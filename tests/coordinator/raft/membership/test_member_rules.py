@@ -80,6 +80,24 @@ class TestALearner:
         beat(node)
         assert voters(node) == "n1 n2 n3 n4"
 
+    def test_learner_does_not_inherit_the_catch_up_goal_of_a_removed_learner(self) -> None:
+        node = joining()
+        beat(node)
+        for adds, member in [(False, N4), (True, Member("n5", ("there", 5), "http://there:5"))]:
+            node.kernel.change_members(adds=adds, member=member)
+            beat(node)
+            acknowledge(node, "n2", "n3")
+            beat(node)
+        last_before_connecting = node.kernel.last_index
+        node.kernel.on_peer_connected("n5")
+        beat(node)
+        acknowledge(node, "n2", "n3", "n5", up_to=last_before_connecting)
+        beat(node)
+        assert voters(node) == "n1 n2 n3"
+        acknowledge(node, "n2", "n3", "n5")
+        beat(node)
+        assert voters(node) == "n1 n2 n3 n5"
+
     def test_learner_is_not_promoted_while_too_few_voters_are_responsive(self) -> None:
         """A joining node that has caught up must not become a voter while too few of the existing voters respond.
 
