@@ -1,6 +1,7 @@
 """A small simulation of a node's admission, in which tenants take turns to flood a node whose log has stalled.
 
 However long the stall lasts, the node must refuse the tenant that filled it, and admit an acquire from each of the others.
+Those use the node only lightly beforehand, because heavy use just before a stall counts against a tenant's share too.
 The clients of a simulated cluster cannot show this, because they have no identities.
 """
 
