@@ -1,8 +1,9 @@
 """Ensure that the version number rises whenever the format level or the public surface changes.
 
-    python tools/version_record.py check     # the fast tier runs this too
-    python tools/version_record.py update    # record a change of the unreleased version
-    python tools/version_record.py release   # record the version and mark it as released
+    python tools/version_record.py check          # the fast tier runs this too
+    python tools/version_record.py update         # record a change of the unreleased version
+    python tools/version_record.py release        # record the version and mark it as released
+    python tools/version_record.py open VERSION   # raise every copy of the version, and add its heading and its record
 
 Each version has a record, tests/fixtures/surface/VERSION.json, and a heading in CHANGELOG.md. Only the newest heading may say
 "(unreleased)". Every other one is followed by the digest of its record.
@@ -34,6 +35,29 @@ SHOWN_DIFFERENCES_MAX: Final = 30
 HEADING: Final = re.compile(
     r"^## (?P<title>.*)\n(?:\n<!-- surface sha256: (?P<digest>\w+) -->$)?", re.MULTILINE
 )
+VERSION: Final = re.compile(r"(0|[1-9][0-9]*)(\.(0|[1-9][0-9]*)){2}")
+"""Three numbers without a suffix, because pip, npm and Helm do not agree on the spelling of suffixes."""
+
+COPIES: Final = {
+    "client/holdfast/_version.py": ('__version__ = "{}"',),
+    "jepsen_like/pyproject.toml": ('\nversion = "{}"', '"holdfast-locks[server,ledger]=={}"'),
+    "client/typescript/package.json": ('"holdfast-locks",\n  "version": "{}"',),
+    "client/typescript/package-lock.json": (
+        '"holdfast-locks",\n  "version": "{}"',
+        '"holdfast-locks",\n      "version": "{}"',
+    ),
+    "deploy/helm/holdfast/Chart.yaml": ("\nversion: {}\n", '\nappVersion: "{}"'),
+    "README.md": ("[version {}]",),
+    "docs/guide/installing.md": ("[version {}]", "holdfast_locks-{}-"),
+    "docs/guide/typescript.md": ("holdfast-locks-{}.tgz",),
+    "docs/operations/upgrading.md": (
+        "directly to {}.",
+        "holdfast_locks-{}-",
+        "all nodes run {},",
+        "the tag `{}`",
+    ),
+}
+"""For each file, the phrases in which `{}` is the current version. Any other mention is history, or another package's version."""
 
 
 class VersionError(Exception):
@@ -56,10 +80,7 @@ class Versions:
             return
         remedy = f"run `{COMMAND} update`, and commit the record"
         if is_released:
-            remedy = (
-                "it is released, so raise the version in client/holdfast/_version.py, give CHANGELOG.md the heading "
-                f"`## VERSION{UNRELEASED}`, {remedy}"
-            )
+            remedy = f"it is released, so raise the version with `{COMMAND} open VERSION`"
         summary = (
             f"version {self.current} differs from its record in {len(changes)} lines: {remedy}"
         )
@@ -78,14 +99,57 @@ class Versions:
         text = self._changelog.read_text()
         self._changelog.write_text(text.replace(f"## {self.current}{UNRELEASED}\n", heading))
 
+    def open(self, version: str, present: Surface) -> str:
+        """Make `version` the current one, with `present` as its record, and return a report for the user.
+
+        A released version keeps its section of the changelog and its record. An unreleased one passes both on to `version`.
+
+        Raises:
+            VersionError: The version is malformed or not higher, or a file is not as expected. No file has changed.
+        """
+        if not VERSION.fullmatch(version):
+            raise VersionError(f"{version!r} is not a version: give three numbers, such as 1.2.0")
+        if _parse_version(version) <= _parse_version(self.current):
+            raise VersionError(f"cannot open {version}: give a version higher than {self.current}")
+        is_released = self._validate_changelog()
+        texts = {name: self._raise_copies(name, version) for name in COPIES}
+
+        heading = f"## {version}{UNRELEASED}\n"
+        if is_released:
+            old_heading = f"## {self.current}\n"
+            heading += f"\n{old_heading}"
+            report = f"opened {version}; now list {self.current} as an earlier release, as CONTRIBUTING.md describes"
+        else:
+            old_heading = f"## {self.current}{UNRELEASED}\n"
+            self._record(self.current).unlink(missing_ok=True)
+            report = f"renamed the unreleased version {self.current} to {version}"
+        self._changelog.write_text(self._changelog.read_text().replace(old_heading, heading, 1))
+        for name, text in texts.items():
+            (self.root / name).write_text(text)
+        Versions(self.root, version).update(present)
+        return report
+
+    def _raise_copies(self, name: str, version: str) -> str:
+        """Return the text of the file `name`, with `version` in each of its phrases in `COPIES`."""
+        path = self.root / name
+        text = path.read_text() if path.exists() else ""
+        for phrase in COPIES[name]:
+            old = phrase.format(self.current)
+            if old not in text:
+                raise VersionError(
+                    f"{name} lacks {old!r}: correct that file, or COPIES in tools/version_record.py"
+                )
+            text = text.replace(old, phrase.format(version))
+        return text
+
     def _validate_changelog(self) -> bool:
         """Check the headings and the records of released versions, and return whether the current version is released."""
         headings = [each.groups() for each in HEADING.finditer(self._changelog.read_text())]
         is_released = headings[:1] != [(self.current + UNRELEASED, None)]
         if is_released and not (headings and headings[0][0] == self.current):
             raise VersionError(
-                f"CHANGELOG.md does not begin with version {self.current}: add the heading "
-                f"`## {self.current}{UNRELEASED}`, without a digest"
+                f"CHANGELOG.md does not begin with version {self.current}: undo any edit of the version or its heading, and run "
+                f"`{COMMAND} open VERSION`, which adds a heading without a digest"
             )
         released = headings if is_released else headings[1:]
         for title, digest in released:
@@ -96,10 +160,10 @@ class Versions:
             if not self._record(title).exists() or self._digest(title) != digest:
                 raise VersionError(
                     f"the record of the released version {title} has changed: restore {self._record(title)} from git, "
-                    "and raise the version instead"
+                    f"and run `{COMMAND} open VERSION` instead"
                 )
         titles = [self.current, *(title for title, _ in headings[1:])]
-        numbers = [tuple(map(int, re.findall(r"\d+", title))) for title in titles]
+        numbers = [_parse_version(title) for title in titles]
         if numbers != sorted(set(numbers), reverse=True):
             raise VersionError(
                 f"the versions in CHANGELOG.md are {', '.join(titles)}: make each higher than the one below it"
@@ -117,6 +181,10 @@ class Versions:
         return hashlib.sha256(self._record(version).read_text().encode()).hexdigest()
 
 
+def _parse_version(text: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", text)))
+
+
 def read_present_surface(root: Path = ROOT) -> Surface:
     """Return the surface of the checkout; raise `VersionError` if its installation lacks commands or has stale ones."""
     group = "holdfast.commands"
@@ -132,13 +200,21 @@ def read_present_surface(root: Path = ROOT) -> Surface:
 def main() -> int:
     actions = {"check": Versions.check, "update": Versions.update, "release": Versions.release}
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("action", choices=actions)
-    action = actions[parser.parse_args().action]
+    commands = parser.add_subparsers(dest="action", required=True)
+    for name in actions:
+        commands.add_parser(name)
+    commands.add_parser("open").add_argument("version", help="the new version, such as 1.2.0")
+    arguments = parser.parse_args()
+    versions = Versions(ROOT, holdfast.__version__)
     try:
-        action(Versions(ROOT, holdfast.__version__), read_present_surface())
+        if arguments.action == "open":
+            report = versions.open(arguments.version, read_present_surface())
+        else:
+            actions[arguments.action](versions, read_present_surface())
+            report = f"version {versions.current} matches its record"
     except VersionError as error:
         sys.exit(str(error))
-    sys.stdout.write(f"version {holdfast.__version__} matches its record\n")
+    sys.stdout.write(f"{report}\n")
     return 0
 
 

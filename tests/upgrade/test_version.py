@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import copy
+import json
 import re
+import shutil
 from pathlib import Path
 
 import click
 import pytest
+import version_record
 import yaml
 from public_surface import written
-from version_record import VersionError, Versions, read_present_surface
+from version_record import COPIES, VersionError, Versions, read_present_surface
 
 import holdfast
 from holdfast.cli.app import command
@@ -26,6 +29,22 @@ from holdfast_coordinator.redis.commands.command_table import COMMANDS
 ROOT = Path(__file__).parents[2]
 SURFACE = {"python": {"connect()": {"ttl": "optional"}}, "format": {"level 1": {}}}
 GROWN = SURFACE | {"format": {"level 1": {}, "level 2": {}}}
+FILES_WITH_VERSIONS = (
+    "*.md",
+    "*.toml",
+    "docs/**/*.md",
+    "deploy/**/*.*",
+    "deploy/**/Dockerfile",
+    "examples/*/*.*",
+    "client/holdfast/_version.py",
+    "client/typescript/*.*",
+    "jepsen_like/*.*",
+)
+BEFORE_A_COPY = (
+    r"holdfast[_-](?:locks|jepsen)(?:-|\S*==)|holdfast:|\[version |"
+    r'^(?:version|appVersion|__version__)\W+|"holdfast-locks",\s+"version\W+'
+)
+"""Describes copies of the version independently of `COPIES`, so that a test finds those that the tool does not know."""
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +64,35 @@ def developed(tmp_path) -> Versions:
 def released(developed) -> Versions:
     developed.release(SURFACE)
     return developed
+
+
+@pytest.fixture
+def repository(tmp_path) -> Versions:
+    """Return the `Versions` of a copy of this repository's pages and manifests, in which the current version is released."""
+    for pattern in FILES_WITH_VERSIONS:
+        for path in filter(Path.is_file, ROOT.glob(pattern)):
+            target = tmp_path / path.relative_to(ROOT)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, target)
+    (tmp_path / "tests" / "fixtures" / "surface").mkdir(parents=True)
+    (tmp_path / "CHANGELOG.md").write_text(f"## {holdfast.__version__} (unreleased)\n\nText.\n")
+    versions = Versions(tmp_path, holdfast.__version__)
+    versions.release(SURFACE)
+    return versions
+
+
+def read_files(versions: Versions) -> dict[str, str]:
+    return {
+        path.relative_to(versions.root).as_posix(): path.read_text(errors="replace")
+        for path in filter(Path.is_file, versions.root.rglob("*"))
+    }
+
+
+def find_copies(versions: Versions) -> set[tuple[str, str]]:
+    """Return the name of each file that states Holdfast's version, with that version."""
+    pattern = re.compile(rf"(?:{BEFORE_A_COPY})(\d+\.\d+\.\d+)", re.MULTILINE)
+    files = read_files(versions)
+    return {(name, version) for name in files for version in pattern.findall(files[name])}
 
 
 def edit_changelog(versions: Versions, old: str, new: str) -> None:
@@ -134,6 +182,85 @@ def test_higher_version_may_change_the_surface(released) -> None:
     following.release(GROWN)
     with pytest.raises(VersionError, match="- format: level 2"):
         following.check(SURFACE)
+
+
+def test_open_raises_every_copy_of_the_version_release_after_release(repository) -> None:
+    for version in ("90.9.0", "90.10.0", "90.10.1", "100.0.0"):
+        repository.open(version, GROWN)
+        assert find_copies(repository) == {(name, version) for name in COPIES}
+        repository = Versions(repository.root, version)
+        repository.check(GROWN)
+        repository.release(GROWN)
+
+
+def test_open_keeps_the_section_and_the_record_of_a_released_version(repository) -> None:
+    before = read_files(repository)
+    assert "as an earlier release" in repository.open("90.0.0", GROWN)
+    after = read_files(repository)
+    changed = {name for name in before | after if before.get(name) != after.get(name)}
+    assert changed == {*COPIES, "CHANGELOG.md", "tests/fixtures/surface/90.0.0.json"}
+    assert after["CHANGELOG.md"] == "## 90.0.0 (unreleased)\n\n" + before["CHANGELOG.md"]
+
+
+def test_open_keeps_history_and_the_equal_version_of_another_package(repository) -> None:
+    old = repository.current
+    page = repository.root / "docs/operations/upgrading.md"
+    history = f"Workers of {old} or later.\n| {old} | this release | 12 |\n"
+    page.write_text(page.read_text() + history)
+    lock_file = repository.root / "client/typescript/package-lock.json"
+    lock = json.loads(lock_file.read_text())
+    lock["packages"]["node_modules/other"] = {"version": old}
+    lock_file.write_text(json.dumps(lock, indent=2))
+
+    repository.open("90.0.0", SURFACE)
+
+    assert page.read_text().endswith(history)
+    lock["version"] = lock["packages"][""]["version"] = "90.0.0"
+    assert json.loads(lock_file.read_text()) == lock
+
+
+def test_open_renames_an_unreleased_version(repository) -> None:
+    repository.open("90.0.0", GROWN)
+    edit_changelog(repository, "(unreleased)\n", "(unreleased)\n\nNews.\n")
+    expected = {
+        name.replace("90.0.0", "91.0.0"): text.replace("90.0.0", "91.0.0")
+        for name, text in read_files(repository).items()
+    }
+    assert "renamed" in Versions(repository.root, "90.0.0").open("91.0.0", GROWN)
+    assert read_files(repository) == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "words"),
+    [
+        *((each, "three numbers") for each in ("", "90.0", "v90.0.0", "90.0.0rc1", "90.01.0")),
+        *((each, "higher than") for each in ("0.1.0", holdfast.__version__)),
+    ],
+)
+def test_open_refuses_a_malformed_or_not_higher_version_and_changes_nothing(
+    repository, version, words
+) -> None:
+    before = read_files(repository)
+    with pytest.raises(VersionError, match=words):
+        repository.open(version, SURFACE)
+    assert read_files(repository) == before
+
+
+@pytest.mark.parametrize("name", ["docs/operations/upgrading.md", "CHANGELOG.md"])
+def test_open_names_a_file_that_lacks_the_version_and_changes_nothing(repository, name) -> None:
+    (repository.root / name).write_text("Rewritten.\n")
+    before = read_files(repository)
+    with pytest.raises(VersionError, match=name):
+        repository.open("90.0.0", SURFACE)
+    assert read_files(repository) == before
+
+
+def test_open_on_the_command_line_reports_the_new_version(repository, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(version_record, "ROOT", repository.root)
+    monkeypatch.setattr(version_record, "read_present_surface", lambda: GROWN)
+    monkeypatch.setattr("sys.argv", ["version_record.py", "open", "90.0.0"])
+    assert version_record.main() == 0
+    assert capsys.readouterr().out.startswith("opened 90.0.0")
 
 
 def test_command_that_is_declared_but_not_installed_is_not_recorded_as_absent(tmp_path) -> None:
