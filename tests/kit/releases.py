@@ -21,6 +21,7 @@ COMMITS: Final = {
     "0.3.0": "24f6d67d",
     "0.4.0": "e8cafdca",
     "0.5.0": "583f07c9",
+    "0.6.0": "778f2507",
 }
 SOURCE_ROOTS: Final = ("client", "coordinator", "jepsen_like")
 

@@ -16,6 +16,8 @@ from machines.software import NEW, OLD
 RENEW_WITH_WHEEL: Final = "holdfast init --renew --wheel"
 RENEW_WITH_OLD: Final = f"{RENEW_WITH_WHEEL} dist/{OLD.wheel_name}"
 RENEW_WITH_NEW: Final = f"{RENEW_WITH_WHEEL} dist/{NEW.wheel_name}"
+HAS_NEW_LEVEL: Final = NEW.level > OLD.level
+"""Without a new format level, the old release can serve the upgraded cluster's data, so install.sh accepts it."""
 
 
 def install_old_release(cluster: Cluster) -> None:
@@ -160,9 +162,10 @@ def replace_machine(cluster: Cluster) -> None:
     )
     operator.add_setting("epoch: 1")
 
-    bundles = operator.write_bundles_aside(RENEW_WITH_OLD)
-    output = cluster.n3.fail_to_install(bundles, cluster.manual.install)
-    require_text(output, f"format level {NEW.level}", RENEW_WITH_WHEEL)
+    if HAS_NEW_LEVEL:
+        bundles = operator.write_bundles_aside(RENEW_WITH_OLD)
+        output = cluster.n3.fail_to_install(bundles, cluster.manual.install)
+        require_text(output, f"format level {NEW.level}", RENEW_WITH_WHEEL)
 
     bundles = operator.write_bundles()
     for node in cluster.nodes:
@@ -189,9 +192,10 @@ def lose_all_machines_and_restore(cluster: Cluster) -> None:
         node.machine.boot()
         node.machine.run(f"cp {CLONE}/holdfast.backup .")
 
-    bundles = operator.write_bundles_aside(RENEW_WITH_OLD)
-    output = cluster.n1.fail_to_install(bundles, cluster.manual.restore)
-    require_text(output, f"level {NEW.level}", RENEW_WITH_WHEEL)
+    if HAS_NEW_LEVEL:
+        bundles = operator.write_bundles_aside(RENEW_WITH_OLD)
+        output = cluster.n1.fail_to_install(bundles, cluster.manual.restore)
+        require_text(output, f"level {NEW.level}", RENEW_WITH_WHEEL)
 
     newest = operator.run(f"ls -dv {BUNDLES}/update-* | tail -n 1")
     for node in cluster.nodes:

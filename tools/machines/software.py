@@ -32,8 +32,8 @@ class Release(NamedTuple):
         return f"holdfast_locks-{self.version}-py3-none-any.whl"
 
 
-OLD_COMMIT: Final = "583f07c9"
-OLD: Final = Release("0.5.0", 11)
+OLD_COMMIT: Final = "778f2507"
+OLD: Final = Release("0.6.0", 12)
 NEW: Final = Release(holdfast.__version__, HIGHEST_LEVEL)
 
 
