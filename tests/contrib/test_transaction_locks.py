@@ -216,7 +216,7 @@ def test_read_after_a_commit_in_the_block_keeps_the_key(shop, end):
         session.execute(READ)
     assert state(shop) == "held"
     getattr(session, end)()
-    assert state(shop) == ("released" if end == "commit" else "failed")
+    assert state(shop) == ("released" if end in ("commit", "close") else "failed")
 
 
 @both

@@ -106,7 +106,7 @@ def _run_steps(flow: Flow, client: LockClientProtocol, scope: LockScope) -> Any:
     while not isinstance(step, Finished):
         try:
             result = _run_step(step, client, scope)
-        except Exception as error:  # noqa: BLE001 - the flow handles or raises it
+        except BaseException as error:  # noqa: BLE001 - the flow handles or raises it
             step = resume_after_error(flow, error)
         else:
             step = resume(flow, result)

@@ -37,6 +37,8 @@ from holdfast.contrib._statement_watch import (
     SnapshotWatch,
     StatementWatch,
     WaitingObserver,
+    fetch_rows,
+    has_aborted_transaction,
     has_postgresql_written,
     has_survived_failure,
     is_aborted,
@@ -237,15 +239,23 @@ class _WatchingWrapper:
         return bool(self._watch.last_failure) and not reports_status(self._connection.connection)
 
     def has_written(self) -> bool:
-        """Return whether a statement has written since `install`. The database is asked only if the SQL text does not tell."""
+        """Return whether a statement that this wrapper saw has written. The database is asked only if its text does not tell."""
         if self._watch.last_write != NO_WRITE:
             return True
         driver_connection = self._connection.connection
-        ask_postgresql = None
-        if driver_connection is not None:
-            errors = self._connection.Database.Error
-            ask_postgresql = functools.partial(has_postgresql_written, driver_connection, errors)
-        return self._watch.find_last_write(driver_connection, ask_postgresql) != NO_WRITE
+        ask = None if driver_connection is None else self._ask_postgresql
+        return self._watch.find_last_write(driver_connection, ask) != NO_WRITE
+
+    def _ask_postgresql(self) -> bool:
+        """Ask whether the transaction has written. One that was already aborted, or whose connection is lost, counts as such."""
+        connection = self._connection
+        with connection.wrap_database_errors:
+            try:
+                return has_postgresql_written(functools.partial(fetch_rows, connection.connection))
+            except connection.Database.Error as error:
+                if has_aborted_transaction(error):
+                    raise
+                return True
 
     def observe(self, observer: TransactionObserver) -> None:
         """Tell `observer` of the transaction's commit or rollback. An earlier failure that still stands counts as a rollback."""
@@ -291,9 +301,10 @@ class _SnapshotWrapper:
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
         if self._connection.in_atomic_block:
-            self._watch.note_statement(
-                sql, None, self._connection.connection, self._mark_transaction
-            )
+            with self._connection.wrap_database_errors:
+                self._watch.note_statement(
+                    sql, None, self._connection.connection, self._mark_transaction
+                )
         return execute(sql, *arguments)
 
     def _mark_transaction(self) -> DjangoTransaction:

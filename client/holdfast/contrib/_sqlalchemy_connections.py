@@ -1,11 +1,14 @@
-"""Watches the statements of SQLAlchemy's connections, and detects whether the connections of a session have really committed.
+"""Detects the end of a SQLAlchemy transaction, and tells the locks and `once` results that wait for it.
 
-Statements are seen through the dialect's events. One listener for a `Connection` or an `Engine` would make SQLAlchemy dispatch all
-their events, so only a connection for whose commit a result waits gets such listeners.
+`once/transactions.py` has the rules. `ConnectionWatch.has_ended` reads the state, and the lease renewals poll it. The events only
+make the release prompt. A session reports its end, unless its last ROLLBACK fails. A connection reports a commit or a rollback only
+beforehand, so one that the caller owns needs other signs:
 
-SQLAlchemy fires a connection's commit event before sending COMMIT. The commit counts as successful if no error follows before
-the connection begins another transaction or returns to its pool. A lock need not wait for that proof: it ends when SQLAlchemy
-drops the transaction's object. If the program keeps that object, or the release must be awaited, the lock polls instead.
+    after               the observers are told
+    a commit            when the connection begins again or returns to its pool, if no error has come in between. A lock needs
+                        no such proof: it ends when SQLAlchemy drops the transaction's object, or else by a poll
+    a rollback          in the event if the connection is blocking; otherwise at the two points above, or by a poll
+    a failure of either by a poll, as after the loss of a connection
 """
 
 from __future__ import annotations
@@ -15,43 +18,34 @@ import functools
 import inspect
 import threading
 import weakref
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from sqlalchemy import Dialect, Engine, Pool, exc, util
+from sqlalchemy import Pool, exc, util
 
-from holdfast.contrib._sqlalchemy_events import (
-    SharedListeners,
-    ensure_listener,
-    listen_at_one_of,
-    listen_to_object,
+from holdfast.contrib._sqlalchemy_events import ensure_listener, listen_to_object
+from holdfast.contrib._sqlalchemy_statements import (
+    find_driver_connection,
+    find_watch,
+    note_failed_statement,
+    note_failure_before_commit,
+    restore_disconnect,
 )
-from holdfast.contrib._statement_watch import (
-    EARLIER_WRITE,
-    SnapshotWatch,
-    StatementWatch,
-    WaitingObserver,
-    has_postgresql_written,
-    has_survived_failure,
-    is_aborted,
-    is_uncommitted,
-    reports_status,
-)
+from holdfast.contrib._statement_watch import WaitingObserver, is_uncommitted
 from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
     from sqlalchemy import Connection, RootTransaction
     from sqlalchemy.engine import ExceptionContext
+    from sqlalchemy.orm import SessionTransaction
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
     from holdfast.contrib._sqlalchemy_events import Listener
-    from holdfast.contrib._statement_watch import LockObserver, TransactionObserver, Write
+    from holdfast.contrib._statement_watch import LockObserver, StatementWatch, TransactionObserver
 
 
-_INFO_KEY: Final = "holdfast_committing_watches"
-_UNREAD_STATEMENTS_MAX: Final = 32
-_SNAPSHOT_KEY: Final = "holdfast_snapshot_watch"
-_STATEMENT_EVENTS: Final = ("do_execute", "do_executemany", "do_execute_no_params")
-_DATABASES: Final = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
+_INFO_KEY: Final = "holdfast_listeners"
 
 _await: Final = getattr(util, "await_", None) or util.await_only  # its name before SQLAlchemy 2.1
 
@@ -60,127 +54,93 @@ _listeners: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[_Listeners]]
 )
 """The listeners of each connection. The values are weak too, or their observers would keep an abandoned connection alive."""
 
-_dialect_listeners: Final = SharedListeners(Dialect)
 
-_statements: Final[weakref.WeakKeyDictionary[Connection, _TransactionWatch]] = (
-    weakref.WeakKeyDictionary()
-)
-"""The tracker of the latest transaction of each connection that a session has used."""
+class _Awaited(NamedTuple):
+    """The transaction of one connection."""
 
+    transaction: weakref.ref[RootTransaction]
+    is_callers: bool
+    """Whether the caller owns the connection, which can then commit after the session has ended."""
 
-class _TransactionWatch(StatementWatch):
-    """The tracker of one transaction. It reads statements only on demand, because most transactions never meet a Holdfast call."""
-
-    def __init__(self, connection: Connection) -> None:
-        _watch_dialect(connection)
-        name, transaction = connection.dialect.name, connection.get_transaction()
-        sqlite = find_driver_connection(connection) if name == "sqlite" else None
-        super().__init__(_DATABASES.get(name, name), sqlite)
-        self.transaction: Final = transaction and weakref.ref(transaction)
-        self.unread: Final[list[tuple[object, weakref.ref[object]]]] = []
-        """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
-
-
-def watch_statements() -> None:
-    """Start watching the statements and the errors of all engines. Call this once."""
-    for name in _STATEMENT_EVENTS:
-        _dialect_listeners.add(name, _announce_statement)
-    _dialect_listeners.add("handle_error", _note_error)
-    if any(map(_dialect_listeners.is_postponed, _STATEMENT_EVENTS)):
-        # An engine that no session uses can take snapshots too.
-        listen_at_one_of(_watch_dialect, (Engine, "begin"), (Engine, "engine_connect"))
-
-
-def _watch_dialect(connection: Connection) -> None:
-    _dialect_listeners.extend_to(connection.dialect)
-
-
-def _announce_statement(_: object, statement: object, *details: Any) -> None:
-    """Note a statement that a dialect is about to run."""
-    if (context := details[-1]) is None:
-        return
-    connection = context.root_connection
-    if connection in _statements:
-        find_watch(connection, unread_max=_UNREAD_STATEMENTS_MAX).unread.append(
-            (statement, weakref.ref(context))
-        )
-    if (dialect := connection.dialect).name in _DATABASES and connection.get_transaction():
-        pooled = connection.connection
-        if (watch := pooled.info.get(_SNAPSHOT_KEY)) is None:
-            watch = pooled.info[_SNAPSHOT_KEY] = SnapshotWatch(
-                _DATABASES[dialect.name],
-                connection.default_isolation_level,
-                dialect.loaded_dbapi.Error,
-            )
-        level = connection.get_execution_options().get("isolation_level")
-        watch.note_statement(statement, level, pooled.dbapi_connection, connection.get_transaction)
-
-
-def find_watch(
-    connection: Connection, *, may_have_written: bool = True, unread_max: int = 0
-) -> _TransactionWatch:
-    """Return the tracker of the connection's transaction. `may_have_written` applies if the connection was not watched so far."""
-    watch = _statements.get(connection)
-    if (
-        watch is None
-        or (watch.transaction and watch.transaction()) is not connection.get_transaction()
-    ):
-        is_unknown = watch is None and may_have_written
-        watch = _statements[connection] = _TransactionWatch(connection)
-        if is_unknown:
-            watch.last_write = EARLIER_WRITE
-    elif watch.unread[unread_max:]:
-        while watch.unread:
-            watch.note_statement(watch.unread.pop(0)[0], find_driver_connection(connection))
-    return watch
-
-
-def find_last_write(connection: Connection, *, may_await: bool = False) -> Write:
-    """Return the latest write in the connection's transaction. An asynchronous connection is asked only with `may_await`."""
-    can_ask = may_await or not connection.dialect.is_async
-    ask = functools.partial(ask_postgresql, connection) if can_ask else None
-    return find_watch(connection).find_last_write(find_driver_connection(connection), ask)
-
-
-def ask_postgresql(connection: Connection) -> bool:
-    """Ask PostgreSQL whether the connection's transaction has written. This also finds a `COPY` that bypassed SQLAlchemy."""
-    return find_driver_connection(connection) is None or has_postgresql_written(
-        connection.connection, connection.dialect.loaded_dbapi.Error
-    )
+    @property
+    def can_commit(self) -> bool:
+        transaction = self.transaction()
+        return transaction is not None and transaction.is_valid
 
 
 class ConnectionWatch:
-    """Tracks the commits of a SQLAlchemy session's connections. A caller-supplied connection may commit after the session."""
+    """The observers of one transaction of a session and its connections, or of a connection alone."""
 
-    def __init__(self) -> None:
-        self._open: weakref.WeakKeyDictionary[Connection, StatementWatch] = (
+    def __init__(
+        self, outermost: SessionTransaction | None = None, *, unchanged_since: int | None = None
+    ) -> None:
+        """Start watching. `outermost` is the session's transaction, if there is one."""
+        self._outermost = None if outermost is None else weakref.ref(outermost)
+        self._is_session_end_reported = outermost is None
+        self._unchanged_since = unchanged_since
+        """The position of the session's previous commit, unless the session has changed an object or rolled back since."""
+        self._has_failed = False
+        self._awaited: list[_Awaited] = []
+        self._statements: weakref.WeakKeyDictionary[Connection, StatementWatch] = (
             weakref.WeakKeyDictionary()
         )
-        self._waiting: weakref.WeakSet[WaitingObserver] = weakref.WeakSet()
-        self._commits_outstanding = 0
-        self._ready: list[WaitingObserver] = []
+        self._results: dict[WaitingObserver, None] = {}
         self._locks: list[LockObserver] = []
-        self._transactions: list[weakref.ref[RootTransaction]] = []
-        self._has_session_ended = False
+        self._drop_reports: list[weakref.ref[RootTransaction]] = []
 
-    def attach(self, connection: Connection) -> None:
-        """Start tracking the open transaction of `connection`, until it commits or rolls back."""
-        if connection not in self._open:
-            listeners = _find_listeners(connection) or _Listeners(connection)
-            listeners.watches.append(self)
-            self._open[connection] = statements = find_watch(connection)
-            self._commits_outstanding += 1
-            transaction = connection.get_transaction()
-            if transaction is not None:
-                self._transactions.append(weakref.ref(transaction))
-            for waiting in self._waiting:
-                statements.add(waiting)
+    # -- the state
 
-    def add(self, observer: TransactionObserver) -> WaitingObserver:
-        """Let `observer` wait for all connections, also those attached later. The caller must keep the returned handle alive."""
+    def has_ended(self) -> bool:
+        """Return whether nothing of the transaction can commit any more. Safe from any thread."""
+        is_session_over = self._has_failed or self._has_session_left()
+        return is_session_over and not any(each.can_commit for each in self._awaited)
+
+    def _has_session_left(self) -> bool:
+        outermost = None if self._outermost is None else self._outermost()
+        return outermost is None or outermost.session.get_transaction() is not outermost
+
+    def _is_session_closing(self) -> bool:
+        """Return whether the session is inside `close`. Unlike `rollback`, that leaves the transaction before it sends ROLLBACK."""
+        return self._has_session_left() and not self._is_session_end_reported
+
+    def _is_unchanged(self) -> bool:
+        """Return whether the session has certainly only read since its previous commit."""
+        since = self._unchanged_since
+        return since is not None and all(
+            it.last_activity < since for it in self._statements.values()
+        )
+
+    @property
+    def has_results(self) -> bool:
+        """Whether a `once` result waits. Unlike a lock, it must know if COMMIT is going to roll back."""
+        return any(not each.is_discarded for each in self._results)
+
+    def knows(self, connection: Connection) -> bool:
+        """Return whether a transaction of `connection` has been attached."""
+        return connection in self._statements
+
+    # -- what is awaited, and by whom
+
+    def attach(self, connection: Connection, *, is_callers: bool) -> None:
+        """Wait for the open transaction of `connection` too."""
+        listeners = _find_listeners(connection) or _Listeners(connection)
+        transaction = connection.get_transaction()
+        if transaction is None or self in listeners.open:
+            return
+        listeners.open[self] = None
+        self._awaited = [*self._awaited, _Awaited(weakref.ref(transaction), is_callers)]
+        self._statements[connection] = statements = find_watch(connection)
+        for waiting in self._results:
+            statements.add(waiting)
+
+    def add_result(self, observer: TransactionObserver) -> WaitingObserver:
+        """Let the `observer` of a `once` call wait for the session and all connections, also those attached later."""
         waiting = WaitingObserver(observer, _await_if_needed)
-        self._waiting.add(waiting)
-        for statements in self._open.values():
+        self._results[waiting] = None
+        self._has_failed = (
+            False  # the new observer has missed that report, and waits for the session's
+        )
+        for statements in self._statements.values():
             statements.add(waiting)
             if statements.last_failure:
                 statements.note_failure()
@@ -189,78 +149,116 @@ class ConnectionWatch:
     def add_lock(self, lock: LockObserver) -> None:
         """Let `lock` wait for the session and all connections. No statement or savepoint affects it."""
         self._locks.append(lock)
+        self._has_failed = False  # as in `add_result`
 
-    def discard_locks(self) -> None:
-        """Tell the locks that their transaction has not committed."""
-        for lock in self._locks:
-            lock.discard()
+    # -- the events
 
-    def end_after_commits(self, waiting: list[WaitingObserver]) -> None:
-        """Record the end of the session's transaction, and notify the `waiting` observers once all connections have committed."""
-        self._ready, self._has_session_ended = waiting, True
-        if not (waiting or self._locks):
-            for listeners in filter(None, map(_find_listeners, self._open)):
-                listeners.watches = [each for each in listeners.watches if each is not self]
-        self.end_if_committed()
+    def note_change(self) -> None:
+        """Record that the session has rolled back, or has a change that was never flushed."""
+        self._unchanged_since = None
 
-    def has_ended(self) -> bool:
-        """Return whether the transactions of the session and of its connections are over. Safe from any thread."""
-        transactions = [each() for each in self._transactions]
-        return self._has_session_ended and not any(it and it.is_active for it in transactions)
+    def note_session_end(self, *, is_committed: bool) -> None:
+        """Record the end of the session's transaction. A connection of the caller may still commit what the session has flushed."""
+        if not is_committed:
+            self._discard(spares_committed_locks=self._is_unchanged())
+        self._is_session_end_reported = True
+        self.report_if_ended()
 
-    def note_commit(self, connection: Connection) -> bool:
-        """Record that a connection is about to commit. Return True if the session has ended and observers are still waiting."""
-        self._commits_outstanding -= 1
-        if not self._has_session_ended:
-            return False
+    def note_commit(self, connection: Connection) -> None:
+        """Prepare the release of the locks, because `connection` is about to commit and no event may follow."""
+        if not (self._is_session_end_reported and self._locks):
+            return
         transaction = connection.get_transaction()
-        if self._locks and transaction is not None and not connection.dialect.is_async:
+        if transaction is not None and not connection.dialect.is_async:
             on_drop = functools.partial(self._follow_drop, threading.get_ident())
-            self._transactions.append(weakref.ref(transaction, on_drop))
+            self._drop_reports.append(weakref.ref(transaction, on_drop))
         for lock in self._locks:
             lock.expect_end(self._is_end_unreported)
-        return bool(self._ready or self._locks)
+
+    def note_rollback(self, connection: Connection) -> None:
+        """Discard the observers, because `connection` is about to roll back."""
+        if connection.invalidated or not self._is_session_closing():
+            self.note_change()
+        self._discard(spares_committed_locks=self._is_unchanged())
+        if not self._is_session_end_reported:
+            return
+        if _must_not_wait(connection):
+            self._start_polling()
+        else:
+            doomed = connection.get_transaction()
+            self._awaited = [each for each in self._awaited if each.transaction() is not doomed]
+
+    def note_failure(self) -> None:
+        """Discard the observers, because a connection is lost, or its COMMIT or ROLLBACK has failed. No event may follow."""
+        self._discard()
+        self._has_failed = True
+        if self._is_session_closing():  # it abandons the connections that it has not closed yet
+            self._awaited = [each for each in self._awaited if each.is_callers]
+        self._start_polling()
+
+    # -- telling the observers
+
+    def report_if_ended(self) -> None:
+        """Tell the observers if the transaction has ended. Until the session has reported its end, the outcome is unknown."""
+        if self._is_session_end_reported and self.has_ended():
+            with contextlib.ExitStack() as stack:
+                stack.callback(self._end_locks)
+                self.end_results(list(self._results))
+
+    def end_discarded_results(self) -> None:
+        """Tell the `once` calls whose writes have been rolled back, before the session's own transaction ends."""
+        self.end_results([each for each in self._results if each.is_discarded])
+
+    def end_results(self, results: Sequence[WaitingObserver]) -> None:
+        """Tell `results` that their writes are committed, or rolled back if they are discarded."""
+        for each in results:
+            self._results.pop(each, None)
+        _call_all([each.end for each in results])
+
+    def _end_locks(self) -> None:
+        locks, self._locks = self._locks, []
+        _call_all([functools.partial(_end_lock, each) for each in locks])
+
+    def _discard(self, *, spares_committed_locks: bool = False) -> None:
+        for waiting in self._results:
+            waiting.discard()
+        for lock in self._locks:
+            if not (spares_committed_locks and lock.is_work_committed()):
+                lock.discard()
+
+    def _start_polling(self) -> None:
+        for each in (*self._locks, *(it.observer for it in self._results)):
+            each.expect_end(self._is_end_unreported)
 
     def _is_end_unreported(self) -> bool:
-        return bool(self._locks) and self.has_ended()
+        return bool(self._locks or self._results) and self.has_ended()
 
     def _follow_drop(self, committing_thread: int, _: object) -> None:
         # On another thread this is the garbage collector, which must not wait.
         if threading.get_ident() == committing_thread and self.has_ended():
             self._end_locks()
 
-    def _end_locks(self) -> None:
-        locks = self._locks
-        self._locks = []
-        for lock in locks:
-            _await_if_needed(lock.end())
-
-    def note_rollback(self, connection: Connection) -> None:
-        """Record a connection's rollback, and discard the `once` results that were waiting for the commit."""
-        self._commits_outstanding -= 1
-        self._open[connection].discard_after()
-        self.discard_locks()
-        self.end_if_committed()
-
-    def end_if_committed(self) -> None:
-        """Tell the observers that the transaction has ended, unless a connection has yet to commit."""
-        if self._has_session_ended and not self._commits_outstanding:
-            ready, self._ready = self._ready, []
-            for waiting in ready:
-                waiting.end()
-            self._end_locks()
-
 
 def watch_for_lock(connection: Connection, lock: LockObserver) -> ConnectionWatch:
     """Let `lock` wait for the transaction of a connection without a session. All such locks share the returned watch."""
     listeners = _find_listeners(connection) or _Listeners(connection)
-    if listeners.lock_watch not in listeners.watches:
+    if listeners.lock_watch not in listeners.open:
         listeners.lock_watch = ConnectionWatch()
     watch = listeners.lock_watch
-    watch.attach(connection)
+    watch.attach(connection, is_callers=True)
     watch.add_lock(lock)
-    watch.end_after_commits([])
     return watch
+
+
+def _call_all(functions: Sequence[Callable[[], object]]) -> None:
+    """Call each function, even if an earlier one is cancelled or interrupted. Otherwise later keys would stay held."""
+    with contextlib.ExitStack() as stack:
+        for each in reversed(functions):
+            stack.callback(each)
+
+
+def _end_lock(lock: LockObserver) -> None:
+    _await_if_needed(lock.end())
 
 
 def _await_if_needed(result: object) -> None:
@@ -271,12 +269,23 @@ def _await_if_needed(result: object) -> None:
             log.warning("a key stays in doubt: end the transaction through its AsyncSession")
 
 
+def _must_not_wait(connection: Connection) -> bool:
+    """Return whether the cancellation of a wait in the `rollback` event would keep SQLAlchemy from sending ROLLBACK."""
+    return connection.dialect.is_async and find_driver_connection(connection) is not None
+
+
 class _Listeners:
-    """The SQLAlchemy event listeners of one connection. They are never removed, because SQLAlchemy forbids that during an event."""
+    """The SQLAlchemy event listeners of one connection. They are never removed, because SQLAlchemy forbids that during an event.
+
+    Any listener makes SQLAlchemy dispatch all events of a connection, so only a connection for which an observer waits gets them.
+    """
 
     def __init__(self, connection: Connection) -> None:
-        self.watches: list[ConnectionWatch] = []
+        self.open: dict[ConnectionWatch, None] = {}
+        """The watches of the open transaction."""
         self.lock_watch = ConnectionWatch()
+        self._ending: list[ConnectionWatch] = []
+        """The watches of a transaction whose COMMIT or ROLLBACK has begun, and is not confirmed yet."""
         _listeners[connection] = weakref.ref(self)
         methods: dict[str, Listener] = {}
         for suffix in ("_twophase", ""):
@@ -287,28 +296,72 @@ class _Listeners:
         listen_to_object(connection, methods, wider=connection.engine)
         ensure_listener(connection.engine.pool, "reset", _note_return_to_pool, wider=Pool)
 
+    def note_error(self, connection: Connection, *, is_lost: bool) -> None:
+        """Tell the watches if an error means that their transaction has failed."""
+        if connection.in_transaction():  # otherwise the error comes after a successful end
+            self._fail_ending()
+        if is_lost:
+            for watch in self.open:
+                watch.note_failure()
+
+    def confirm_end(self, driver_connection: object) -> None:
+        """Tell the watches of a COMMIT or ROLLBACK after which no error has come."""
+        if is_uncommitted(driver_connection):  # another listener has prevented it
+            self._fail_ending()
+        watches, self._ending = self._ending, []
+        _call_all([each.report_if_ended for each in watches])
+
+    def _fail_ending(self) -> None:
+        watches, self._ending = self._ending, []
+        for watch in watches:
+            watch.note_failure()
+
+    def _begin_ending(self, connection: Connection) -> list[ConnectionWatch]:
+        """Return the watches of the open transaction, which is about to end, and await the confirmation for them."""
+        watches, self.open = list(self.open), {}
+        self._ending += watches
+        if watches and find_driver_connection(connection) is not None:
+            connection.info[_INFO_KEY] = weakref.ref(self)  # the pool's event names no `Connection`
+        return watches
+
     def _read_statements(self, connection: Connection, *_: object) -> None:
         find_watch(connection)
 
     def _note_begin(self, connection: Connection, *_: object) -> None:
-        if (driver_connection := find_driver_connection(connection)) is not None:
-            _finish_commit(connection.info.pop(_INFO_KEY, []), driver_connection)
+        if (driver_connection := find_driver_connection(connection)) is None:
+            self._fail_ending()
+        try:
+            self.confirm_end(driver_connection)
+        except BaseException:
+            # After an exception from this event, SQLAlchemy begins no transaction by itself until it has seen a whole `begin`.
+            # Meanwhile `commit` would do nothing.
+            connection.begin().close()
+            raise
 
     def _note_rollback(self, connection: Connection, *_: object) -> None:
-        watches, self.watches = self.watches, []
+        watches = self._begin_ending(connection)
         for watch in watches:
             watch.note_rollback(connection)
+        if _must_not_wait(connection):
+            return
+        try:
+            _call_all([each.report_if_ended for each in watches])
+        except BaseException as interruption:
+            connection.invalidate(interruption)  # SQLAlchemy will not send its ROLLBACK
+            raise
 
     def _note_commit(self, connection: Connection, *details: object) -> None:
-        watches, self.watches = self.watches, []
-        if not watches or find_driver_connection(connection) is None:
-            return
         # A transaction in two phases, whose event has details, has been prepared and admits no statement.
-        if not details and _will_roll_back(connection):
-            find_watch(connection).note_failure()
+        needs_check = not details and any(each.has_results for each in self.open)
+        try:
+            if needs_check and find_driver_connection(connection) is not None:
+                note_failure_before_commit(connection)
+        finally:
+            watches = self._begin_ending(connection)
+            if find_driver_connection(connection) is None:  # no `rollback` event will follow
+                self._fail_ending()
         for watch in watches:
-            if watch.note_commit(connection):
-                connection.info.setdefault(_INFO_KEY, []).append(watch)
+            watch.note_commit(connection)
 
 
 def _find_listeners(connection: Connection) -> _Listeners | None:
@@ -316,51 +369,21 @@ def _find_listeners(connection: Connection) -> _Listeners | None:
     return None if reference is None else reference()
 
 
-def find_driver_connection(connection: Connection) -> object:
-    """Return the driver's own connection, or None if `connection` is closed or lost."""
-    is_lost = connection.closed or connection.invalidated
-    return None if is_lost else connection.connection.driver_connection
-
-
-def _will_roll_back(connection: Connection) -> bool:
-    """Return whether the PostgreSQL transaction is aborted. Run a test query if the driver, such as asyncpg, cannot tell."""
-    driver_connection = find_driver_connection(connection)
-    if connection.dialect.name != "postgresql" or reports_status(driver_connection):
-        return is_aborted(driver_connection)
-    try:
-        with contextlib.closing(connection.connection.cursor()) as cursor:
-            cursor.execute("SELECT 1")
-    except connection.dialect.loaded_dbapi.Error:
-        return True
-    return False
-
-
-def _note_error(context: ExceptionContext) -> None:
-    """Forget a failed statement, and remember the failure if it may have rolled the transaction back."""
-    if (connection := context.connection) is None or connection not in _statements:
-        return
-    unread, failed = _statements[connection].unread, context.execution_context
-    if context.statement is not None and failed and unread and unread[-1][1]() is failed:
-        unread.pop()
-    driver_connection, listeners = find_driver_connection(connection), _find_listeners(connection)
-    if driver_connection is not None:
-        for watch in connection.info.pop(_INFO_KEY, []):  # the commit has failed
-            watch.discard_locks()
-    # A driver that reports the transaction's status can still do so at the commit.
-    is_needed = (listeners and listeners.watches) or not reports_status(driver_connection)
-    if is_needed and not has_survived_failure(driver_connection, context.original_exception):
-        find_watch(connection).note_failure()
+def note_error(context: ExceptionContext) -> BaseException | None:
+    """Handle an error of any engine. Return the exception that the application should get instead, or None."""
+    if (connection := context.connection) is None:
+        return None
+    listeners = _find_listeners(connection)
+    note_failed_statement(context, connection, is_observed=bool(listeners and listeners.open))
+    if listeners is not None:
+        listeners.note_error(connection, is_lost=context.is_disconnect)
+    return restore_disconnect(context, connection)
 
 
 def _note_return_to_pool(
     _: object, entry: ConnectionPoolEntry | None, state: PoolResetState
 ) -> None:
-    if entry is not None and (watches := entry.info.pop(_INFO_KEY, None)) and state.asyncio_safe:
-        _finish_commit(watches, entry.driver_connection)
-
-
-def _finish_commit(watches: list[ConnectionWatch], driver_connection: Any) -> None:
-    # Another listener may have prevented the commit.
-    if not is_uncommitted(driver_connection):
-        for watch in watches:
-            watch.end_if_committed()
+    if entry is None or (reference := entry.info.pop(_INFO_KEY, None)) is None:
+        return
+    if (listeners := reference()) is not None and state.asyncio_safe:
+        listeners.confirm_end(entry.driver_connection)

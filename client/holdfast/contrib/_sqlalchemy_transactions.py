@@ -13,22 +13,21 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.orm import Session, SessionTransactionOrigin, sessionmaker
+from sqlalchemy.orm import Session, SessionTransactionOrigin, attributes, sessionmaker
 
-from holdfast.contrib._sqlalchemy_connections import (
-    ConnectionWatch,
-    ask_postgresql,
-    find_driver_connection,
-    find_last_write,
-    find_watch,
-    watch_for_lock,
-    watch_statements,
-)
+from holdfast.contrib._sqlalchemy_connections import ConnectionWatch, note_error, watch_for_lock
 from holdfast.contrib._sqlalchemy_events import (
     SharedListeners,
     listen_at_one_of,
     listen_to_object,
     mutex,
+)
+from holdfast.contrib._sqlalchemy_statements import (
+    ask_postgresql,
+    find_driver_connection,
+    find_last_write,
+    find_watch,
+    watch_statements,
 )
 from holdfast.contrib._statement_watch import NO_WRITE, next_position
 from holdfast.fencing.transactions import is_autocommitting, is_in_transaction
@@ -105,7 +104,7 @@ def start_watching() -> None:
 
 def _add_listeners() -> None:
     """Listen to all engines and sessions. Transactions come last, because everything in a tracked transaction must be seen."""
-    watch_statements()
+    watch_statements(note_error)
     _session_listeners.add("after_begin", _note_connection)
     if _session_listeners.is_postponed("after_begin"):
         # No other event announces every session before its first connection, so this one cannot be postponed too.
@@ -186,9 +185,19 @@ def _list_uncommitted(session: Session) -> list[Connection]:
     return [each for each in connections if not is_autocommitting(find_driver_connection(each))]
 
 
-def _find_last_write(session: Session, *, may_await: bool = False) -> Write:
-    writes = [find_last_write(each, may_await=may_await) for each in _list_uncommitted(session)]
-    return max(writes, default=NO_WRITE)
+def _find_write_since(session: Session, position: int, *, may_await: bool = False) -> Write | None:
+    """Return an uncommitted write that the session has made since `position`, or None.
+
+    The database is asked only if no statement's text settles that, and through an asynchronous connection only with `may_await`.
+    """
+    connections = _list_uncommitted(session)
+    writes = [find_watch(each).last_write for each in connections]
+    if max(writes, default=NO_WRITE).position <= position:
+        writes = [
+            find_last_write(each, may_ask=may_await or not each.dialect.is_async)
+            for each in connections
+        ]
+    return next((each for each in writes if each.position > position), None)
 
 
 def ask_database_after(step: Call, named: Session | None) -> Call:
@@ -199,21 +208,22 @@ def ask_database_after(step: Call, named: Session | None) -> Call:
 
 
 async def _call_and_ask(step: Call, named: Session | None) -> object:
+    position = next_position()
     try:
         result = step.function(*step.args, **step.kwargs)
         if inspect.isawaitable(result):
             result = await result
     except Exception:  # a cancellation must not wait for the database
-        await _ask_sessions(named)
+        await _ask_sessions(named, position)
         raise
-    await _ask_sessions(named)
+    await _ask_sessions(named, position)
     return result
 
 
-async def _ask_sessions(named: Session | None) -> None:
+async def _ask_sessions(named: Session | None, position: int) -> None:
     for each in filter(None, {named, *list_own_sessions()}):
         if outer := sys.modules["sqlalchemy.ext.asyncio"].async_session(each):
-            await outer.run_sync(_find_last_write, may_await=True)
+            await outer.run_sync(_find_write_since, position, may_await=True)
 
 
 def _list_unflushed(session: Session) -> list[object]:
@@ -224,11 +234,7 @@ def _list_unflushed(session: Session) -> list[object]:
 
 def _describe_changes(session: Session, position: int, unflushed: list[object]) -> str | None:
     """Name a change that the session has made since it was at `position` and had `unflushed`. Return None if there is none."""
-    certain = [find_watch(each).last_write for each in _list_uncommitted(session)]
-    write = next((it for it in certain if it.position > position), None) or _find_last_write(
-        session
-    )
-    if write.position > position:
+    if (write := _find_write_since(session, position)) is not None:
         return (
             f"the statement {write.sql[:_QUOTED_CHARACTERS_MAX]!r}"
             if write.sql
@@ -241,7 +247,10 @@ def _describe_changes(session: Session, position: int, unflushed: list[object]) 
 
 def _watch_session(session: Session) -> Callable[[], str | None]:
     """Return a function that names an uncommitted change that the session has made since this call, or returns None."""
-    _find_last_write(session)  # begins to watch the connections that the session was given
+    for each in _list_uncommitted(session):
+        find_last_write(
+            each, may_ask=False
+        )  # reads the earlier statements, so that they stay earlier
     return functools.partial(_describe_changes, session, next_position(), _list_unflushed(session))
 
 
@@ -311,10 +320,19 @@ def list_open(session: Session | None) -> list[SessionCommit]:
     """Return the session's only `SessionCommit` if the session or one of its connections has a transaction."""
     if session is None or not (session.in_transaction() or _list_open_connections(session)):
         return []
-    found = session.info.get(_INFO_KEY)
+    return [_find_session_commit(session)]
+
+
+def _find_session_commit(session: Session) -> SessionCommit:
+    found: SessionCommit | None = session.info.get(_INFO_KEY)
     if found is None or session not in found.owners:  # `info` may be a copy
         found = session.info[_INFO_KEY] = SessionCommit(session)
-    return [found]
+    return found
+
+
+def count_commits(owner: Session | Connection) -> int:
+    """Return a number that rises with each commit of a session. It is 0 for a connection, whose `close` looks like a rollback."""
+    return _find_session_commit(owner).commit_count if isinstance(owner, Session) else 0
 
 
 def list_keeping(owner: Session | Connection) -> list[SessionCommit] | list[ConnectionCommit]:
@@ -364,14 +382,25 @@ class SessionCommit:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._waiting: dict[SessionTransaction | None, list[WaitingObserver]] = {}
+        self.commit_count = 0
         self._committed: SessionTransaction | None = None
-        self._watch: ConnectionWatch | None = None
+        self._unchanged_since: int | None = None
+        """The position of the last commit, unless the session has changed an object or rolled back since."""
+        # The keys are weak, because no event reports the end of a transaction whose last ROLLBACK fails.
+        self._watches: weakref.WeakKeyDictionary[SessionTransaction, ConnectionWatch] = (
+            weakref.WeakKeyDictionary()
+        )
+        self._results_by_savepoint: weakref.WeakKeyDictionary[
+            SessionTransaction, list[WaitingObserver]
+        ] = weakref.WeakKeyDictionary()
         methods: dict[str, Listener] = {
-            "after_rollback": self._end_discarded,
+            "after_rollback": self._note_rollback,
             "before_commit": self._watch_untracked_connections,
             "after_commit": self._note_commit,
             "after_transaction_end": self._end_transaction,
+            # `close` forgets its unflushed changes before it ends the transaction.
+            "pending_to_transient": self._note_change,
+            "persistent_to_detached": self._note_detached,
         }
         listen_to_object(session, methods, wider=Session)
         _add_reference(_commits.setdefault(session, set()), self)
@@ -387,6 +416,7 @@ class SessionCommit:
         session, outermost = self._session, self._session.get_transaction()
         return (
             outermost is not None
+            and outermost.is_active  # otherwise a failed flush or commit has undone its writes
             and weakref.ref(outermost) in _tracked
             and outermost.origin is SessionTransactionOrigin.AUTOBEGIN
             and not session.in_nested_transaction()
@@ -407,66 +437,89 @@ class SessionCommit:
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
         watch = self._watch_open_connections()
-        waiting = watch.add(observer)
-        if self._session.get_transaction() is None:
-            watch.end_after_commits([waiting])
-        else:
-            self._watch = watch
-            self._waiting.setdefault(self._find_innermost(), []).append(waiting)
+        self._assign_to_savepoint([watch.add_result(observer)])
         return watch.has_ended
 
     def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
         """Notify `observer` when the outermost transactions of the session and its connections have ended. Return a poll."""
+        if self._session.deleted:  # no event shows that `close` forgets these
+            self._note_change()
         watch = self._watch_open_connections()
         watch.add_lock(observer)
-        if self._session.get_transaction() is None:
-            watch.end_after_commits([])
-        else:
-            self._watch = watch
         return watch.has_ended
-
-    def _watch_open_connections(self) -> ConnectionWatch:
-        watch = self._watch or ConnectionWatch()
-        for connection in _list_open_connections(self._session):
-            watch.attach(connection)
-        return watch
 
     def watch_connection(self, connection: Connection) -> None:
         """Let the waiting observers also wait for a connection that the session has just begun to use."""
-        if self._watch is not None:
-            self._watch.attach(connection)
+        if (watch := self._find_watch()) is not None:
+            self._attach(watch, connection)
 
-    def _find_innermost(self) -> SessionTransaction | None:
-        return self._session.get_nested_transaction() or self._session.get_transaction()
+    def _find_watch(self) -> ConnectionWatch | None:
+        outermost = self._session.get_transaction()
+        return None if outermost is None else self._watches.get(outermost)
+
+    def _watch_open_connections(self) -> ConnectionWatch:
+        outermost = self._session.get_transaction()
+        watch = self._find_watch() or ConnectionWatch(
+            outermost, unchanged_since=self._unchanged_since
+        )
+        if outermost is not None:
+            self._watches[outermost] = watch
+        for connection in _list_open_connections(self._session):
+            self._attach(watch, connection)
+        return watch
+
+    def _attach(self, watch: ConnectionWatch, connection: Connection) -> None:
+        watch.attach(connection, is_callers=connection in _list_binds(self._session))
+
+    def _assign_to_savepoint(self, results: list[WaitingObserver]) -> None:
+        if (savepoint := self._session.get_nested_transaction()) is not None:
+            self._results_by_savepoint.setdefault(savepoint, []).extend(results)
 
     def _watch_untracked_connections(self, session: Session) -> None:
-        if self._watch and weakref.ref(session.get_transaction()) not in _tracked:
+        if self._find_watch() and weakref.ref(session.get_transaction()) not in _tracked:
             for bind in _list_binds(session):
-                self._watch.attach(session.connection(bind_arguments={"bind": bind}))
+                self.watch_connection(session.connection(bind_arguments={"bind": bind}))
 
-    def _note_commit(self, _: Session) -> None:
+    def _note_commit(self, session: Session) -> None:
         # The event also reports the release of a savepoint.
-        self._committed = self._find_innermost()
+        self._committed = session.get_nested_transaction() or session.get_transaction()
 
-    def _end_discarded(self, _: Session) -> None:
-        """Notify the observers whose writes a failed flush has rolled back, before the session's own transaction ends."""
-        for each in [each for waiting in self._waiting.values() for each in waiting]:
-            if each.is_discarded:
-                each.end()
+    def _note_change(self, *_: object) -> None:
+        self._unchanged_since = None
+        if (watch := self._find_watch()) is not None:
+            watch.note_change()
+
+    def _note_detached(self, _: Session, instance: object) -> None:
+        if instance is not None and attributes.instance_state(instance).modified:
+            self._note_change()
+
+    def _note_rollback(self, _: Session) -> None:
+        self._note_change()
+        if (watch := self._find_watch()) is not None:
+            watch.end_discarded_results()
 
     def _end_transaction(self, _: Session, ended: SessionTransaction) -> None:
-        if (watch := self._watch) is None:
-            return
-        waiting = self._waiting.pop(ended, [])
-        kept, undone = (waiting, []) if ended is self._committed else ([], waiting)
-        for each in undone:
-            each.discard()
         if ended.parent is None:
-            self._watch = None
-            if ended is not self._committed:
-                watch.discard_locks()
-            watch.end_after_commits(kept)
-        elif kept:
-            self._waiting.setdefault(self._find_innermost(), []).extend(kept)
-        for each in undone:
-            each.end()
+            self._end_outermost(ended)
+        elif results := self._results_by_savepoint.pop(ended, None):
+            self._end_savepoint(results, is_released=ended is self._committed)
+
+    def _end_outermost(self, ended: SessionTransaction) -> None:
+        is_committed = ended is self._committed
+        if is_committed:
+            self.commit_count += 1
+        self._unchanged_since = next_position() if is_committed else None
+        if (watch := self._watches.pop(ended, None)) is not None:
+            # The caller may have committed its own connection, and the session has then used the next transaction.
+            for connection in filter(watch.knows, _list_open_connections(self._session)):
+                self._attach(watch, connection)
+            watch.note_session_end(is_committed=is_committed)
+
+    def _end_savepoint(self, results: list[WaitingObserver], *, is_released: bool) -> None:
+        if is_released:
+            self._assign_to_savepoint(results)
+            return
+        for each in results:
+            each.discard()
+        if (watch := self._find_watch()) is not None:
+            watch.end_results(results)

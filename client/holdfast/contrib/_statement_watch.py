@@ -39,6 +39,12 @@ _MYSQL_STATEMENT_ERRORS: Final = frozenset(
 A lock timeout is not among them, because InnoDB can be configured to undo the transaction then.
 """
 
+_MYSQL_DISCONNECTS: Final = frozenset((1053, 1927, 2006, 2013, 2055, 4031))
+"""The MySQL errors of a lost connection."""
+
+_STATES_AFTER_AN_END: Final = ("08", "25P", "57P")
+"""The beginnings of PostgreSQL's SQLSTATEs for a lost connection, and for a transaction that was already aborted."""
+
 _KEYWORD: Final = re.compile(r"savepoint|release|rollback|abort", re.IGNORECASE)
 _COMMENT_OR_STRING: Final = re.compile(r"--[^\n]*|/\*.*?\*/|'([^']*)'", re.DOTALL)
 _CONTROL: Final = re.compile(
@@ -125,7 +131,7 @@ EARLIER_WRITE: Final = Write(1, "")
 
 
 class TransactionObserver(Protocol):
-    """A listener for the end of one database transaction. Both methods may be called repeatedly."""
+    """A listener for the end of one database transaction. All methods may be called repeatedly."""
 
     def discard(self) -> None:
         """Record that the database writes of the `once` call have been, or will be, rolled back."""
@@ -133,12 +139,15 @@ class TransactionObserver(Protocol):
     def end(self) -> Any:
         """Handle the transaction's end, which is a commit unless `discard` was called. For an async function, await the result."""
 
+    def expect_end(self, is_unreported: Callable[[], bool]) -> None:
+        """Note that the transaction is ending, and that `end` may not be called. `is_unreported` polls for that case."""
+
 
 class LockObserver(TransactionObserver, Protocol):
     """The observer of a lock with `transaction=`, which ends whether or not the commit succeeds."""
 
-    def expect_end(self, is_unreported: Callable[[], bool]) -> None:
-        """Note that a commit has begun, after which `end` may not be called. `is_unreported` polls for that case."""
+    def is_work_committed(self) -> bool:
+        """Return whether the lock's block has committed an earlier transaction, and no exception has struck since."""
 
 
 class WaitingObserver:
@@ -179,6 +188,8 @@ class StatementWatch:
         """Start tracking. `database` is "postgresql", "sqlite", "mysql", which includes MariaDB, or any other name."""
         self.last_write: Write = NO_WRITE
         """The latest statement that counts as a write and was not rolled back."""
+        self.last_activity: int = 0
+        """The position of the latest statement that has failed or may have written, even if it was rolled back."""
         self._last_guess = NO_WRITE  # a statement whose text only may write
         self._database = database
         self._changes = _count_changes(driver_connection) if database == "sqlite" else None
@@ -216,6 +227,8 @@ class StatementWatch:
             self._last_guess = Write(next_position(), sql)
         elif is_write:
             self.last_write = Write(next_position(), sql)
+        if is_write is not False:
+            self.note_activity()
         if not _KEYWORD.search(sql):
             return
         bare = _COMMENT_OR_STRING.sub(lambda it: f" {(it[1] or '').replace(';', '')} ", sql)
@@ -245,10 +258,10 @@ class StatementWatch:
     ) -> None:
         self.last_write, self._last_guess = write, guess
         self._changes = self._changes if changes is None else changes
-        for waiting in self.discard_after(position):
+        for waiting in self._discard_after(position):
             waiting.end()
 
-    def discard_after(self, position: int = 0) -> list[WaitingObserver]:
+    def _discard_after(self, position: int) -> list[WaitingObserver]:
         """Handle a rollback to `position`: forget later failures, and discard the observers added later. Return those observers."""
         while self._failures and self._failures[-1] > position:
             self._failures.pop()
@@ -258,6 +271,10 @@ class StatementWatch:
                 last.discard()
                 discarded.append(last)
         return discarded
+
+    def note_activity(self) -> None:
+        """Record that the transaction has done more than read."""
+        self.last_activity = next_position()
 
     def note_failure(self) -> None:
         """Record a failed statement. The transaction then cannot commit unless it rolls back to an earlier savepoint."""
@@ -309,13 +326,18 @@ class SnapshotWatch:
                 snapshots.note_snapshot(transaction)
 
     def _ask_level(self, connection: Any) -> str | None:
-        """Return the connection's level, "autocommit", or None if the connection fails. Neither question takes a snapshot."""
+        """Return the connection's level, "autocommit", or None if MySQL refuses the question, which takes no snapshot.
+
+        An error that ends the transaction is raised, in place of the error that the application's statement would have met.
+        """
         question = "SHOW transaction_isolation"
         if self._database == "mysql":
             question = "SHOW VARIABLES WHERE Variable_name IN ('autocommit', 'transaction_isolation', 'tx_isolation')"
         try:
-            answer = str(_fetch(connection, question)).lower()
-        except self._errors:  # the application's own statement reports it
+            answer = str(fetch_rows(connection, question)).lower()
+        except self._errors as error:
+            if self._database == "postgresql" or _read_mysql_code(error) in _MYSQL_DISCONNECTS:
+                raise
             return None
         if "'on'" in answer or getattr(connection, "autocommit", None) is True:
             return "autocommit"
@@ -362,19 +384,22 @@ def _count_changes(driver_connection: Any) -> int | None:
         return None
 
 
-def _fetch(connection: Any, question: str) -> list[object]:
+def fetch_rows(connection: Any, question: str) -> list[object]:
     """Run a query on a DB-API connection, unseen by the framework's listeners and counters, and return its rows."""
     with contextlib.closing(connection.cursor()) as cursor:
         cursor.execute(question)
         return list(cursor.fetchall())
 
 
-def has_postgresql_written(connection: Any, errors: type[Exception]) -> bool:
-    """Ask PostgreSQL whether the transaction of a DB-API connection has written. Assume so if the driver raises one of `errors`."""
-    try:
-        return all(_fetch(connection, each) for each in _POSTGRESQL_WRITE_QUESTIONS)
-    except errors:
-        return True
+def has_postgresql_written(finds_row: Callable[[str], object]) -> bool:
+    """Ask PostgreSQL whether a transaction has written. `finds_row` runs a query in that transaction."""
+    return all(map(finds_row, _POSTGRESQL_WRITE_QUESTIONS))
+
+
+def has_aborted_transaction(error: Exception) -> bool:
+    """Return whether a query's `error` has aborted a sound PostgreSQL transaction, whose COMMIT would roll back in silence."""
+    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    return bool(state) and not str(state).startswith(_STATES_AFTER_AN_END)
 
 
 def reports_status(driver_connection: object) -> bool:
@@ -396,9 +421,13 @@ def has_survived_failure(driver_connection: object, error: BaseException) -> boo
     """Return whether the database driver confirms that a failed statement did not roll back the statements before it."""
     if (status := _read_status(driver_connection)) is not None:
         return status in (_IDLE, _IN_TRANSACTION)
-    if error.args and type(error.args[0]) is int:
-        return error.args[0] in _MYSQL_STATEMENT_ERRORS
+    if (code := _read_mysql_code(error)) is not None:
+        return code in _MYSQL_STATEMENT_ERRORS
     return getattr(driver_connection, "in_transaction", None) is True  # SQLite
+
+
+def _read_mysql_code(error: BaseException) -> int | None:
+    return error.args[0] if error.args and type(error.args[0]) is int else None
 
 
 def _read_status(driver_connection: object) -> int | None:

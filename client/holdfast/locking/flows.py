@@ -78,7 +78,7 @@ def resume(flow: Flow, result: object) -> Step | Finished:
         return Finished(end.value)
 
 
-def resume_after_error(flow: Flow, error: Exception) -> Step | Finished:
+def resume_after_error(flow: Flow, error: BaseException) -> Step | Finished:
     """Throw `error` into the generator `flow`. If the generator handles the error, return its next step or `Finished`."""
     try:
         return flow.throw(error)
@@ -137,7 +137,7 @@ async def _run_under_lock(flow: Flow, grant: Grant) -> Acquire | Release | Finis
                         result = await result
                 finally:
                     running_grant.reset(outer)
-        except Exception as error:  # noqa: BLE001 - the flow handles or raises it
+        except BaseException as error:  # noqa: BLE001 - the flow handles or raises it
             step = resume_after_error(flow, error)
         else:
             step = resume(flow, result)

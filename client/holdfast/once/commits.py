@@ -8,6 +8,7 @@ Invariants:
       time 1  a duplicate runs `recover`, cannot see that row, and inserts another
       time 2  both transactions commit
 
+* The same holds for a call that has written and has no result, however it ends.
 * Anything but a commit, such as a rollback or a crash, leaves the key in doubt.
 """
 
@@ -66,12 +67,12 @@ class CallState(Protocol):
     client: CommitClient | None
     digest: str
     has_run_body: bool
-    has_written: bool
     hold: ClientHold
     kept: KeptAttempt | None
     keys: tuple[str, ...]
     options: AttemptOptions
     session: Any
+    write_checks: list[Callable[[], object]]
 
     @property
     def function(self) -> FunctionState:
@@ -116,6 +117,10 @@ class KeptAttempt:
             _kept[_name_in(self._client, owner, hold.response.keys[0])] = self
             if not ((first := _kept.get(id(owner))) and first.open):
                 _kept[id(owner)] = self
+
+    def expect_end(self) -> None:
+        """Poll for the end of the transactions, because one that has not committed may never report its end."""
+        self.hold.session.leave_when(self._use.has_ended, self.hold, self._use)
 
     def note_end(self, transaction: Transaction) -> Any:
         """Record that `transaction` has ended, and release the lock if no other is open. Async clients get a coroutine to await."""
@@ -189,6 +194,9 @@ class _Observer:
     def discard(self) -> None:
         if self._transaction in self._attempt.open:
             self._attempt.text = None
+
+    def expect_end(self, _: Callable[[], bool]) -> None:
+        self._attempt.expect_end()
 
     def end(self) -> Any:
         return self._attempt.note_end(self._transaction)
@@ -266,7 +274,7 @@ def prepare_acquire(call: CallState) -> Flow:
 
 
 def call_and_note_writes(call: CallState, step: Call) -> Flow:
-    """Run the user's function `step` and return its result. Set `call.has_written` if it wrote in an open database transaction."""
+    """Run the user's function `step` and return its result. Watch its writes in the open transactions, for `has_written`."""
     frameworks, session = call.function.transaction.frameworks, call.session
     orm = frameworks.sqlalchemy
     if snapshots.readers and not call.hold.has_worked:
@@ -278,14 +286,33 @@ def call_and_note_writes(call: CallState, step: Call) -> Flow:
     if not (watches := [it for each in frameworks if each for it in each.watch_writes(session)]):
         return (yield step)
     with contextlib.ExitStack() as stack:
-        checks = [stack.enter_context(each) for each in watches]
-        try:
-            result = yield step
-        except Exception:
-            call.has_written |= any(each() for each in checks)
-            raise
-        call.has_written |= any(each() for each in checks)
-        return result
+        call.write_checks += [stack.enter_context(each) for each in watches]
+        return (yield step)
+
+
+def has_written(call: CallState) -> bool:
+    """Return whether the user's functions have made an uncommitted change during `call`. This may ask the database."""
+    return any(each() for each in call.write_checks)
+
+
+def keep_keys_after_writes(call: CallState, steps: Flow) -> Flow:
+    """Run the `steps` of a call that has its keys. If they end without a result, keep the keys while the call's rows can commit."""
+    try:
+        result = yield from steps
+    except GeneratorExit:  # the garbage collector is closing the flow
+        raise
+    except BaseException as error:  # a caller may catch even a cancellation, and then commit
+        _keep_if_written(call, type(error))
+        raise
+    _keep_if_written(call, None)
+    return result
+
+
+def _keep_if_written(call: CallState, error_type: type[BaseException] | None) -> None:
+    if call.kept is not None or not call.write_checks or call.hold.remaining() <= 0.0:
+        return
+    if has_written(call) and (awaited := list_awaited(call)):
+        _keep(call, awaited, None, error_type)
 
 
 def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
@@ -312,12 +339,6 @@ def _report_early_release(hold: ClientHold) -> None:
         )
 
 
-def keep_without_result(call: CallState, error: Exception) -> None:
-    """Keep a failed call's keys locked until the caller's transactions end, because rows that the call wrote may still commit."""
-    if call.hold.remaining() > 0.0 and (awaited := list_awaited(call)):
-        _keep(call, awaited, None, type(error))
-
-
 def list_awaited(call: CallState) -> list[Transaction]:
     """Return the caller's open transactions, which must commit before the writes of `call` count."""
     if call.client is None:
@@ -326,7 +347,10 @@ def list_awaited(call: CallState) -> list[Transaction]:
 
 
 def _keep(
-    call: CallState, awaited: list[Transaction], text: str | None, error_type: type[Exception]
+    call: CallState,
+    awaited: list[Transaction],
+    text: str | None,
+    error_type: type[BaseException] | None,
 ) -> None:
     call.hold.outcome, call.hold.error_type = call.hold.outcome or "failed", error_type
     call.kept = KeptAttempt(call, cast("CommitClient", call.client), text)

@@ -100,7 +100,6 @@ class OnceCall:
         "digest",
         "function",
         "has_run_body",
-        "has_written",
         "hold",
         "is_declined",
         "keeps_user_error",
@@ -109,6 +108,7 @@ class OnceCall:
         "options",
         "session",
         "user_error",
+        "write_checks",
     )
 
     hold: ClientHold
@@ -127,8 +127,8 @@ class OnceCall:
         self.arguments: dict[str, Any] = arguments
         self.digest: str = options.digest  # `take_key` may change the options to an earlier one
         self.has_run_body: bool = False
-        self.has_written: bool = False
-        """Whether the body or `recover` has written in a transaction of the caller."""
+        self.write_checks: list[Callable[[], object]] = []
+        """Functions that tell whether the body or `recover` has written in a transaction of the caller."""
         self.kept: commits.KeptAttempt | None = None
         """The attempt, if its keys stay locked after the call until the caller's database transactions end."""
         self.client: CommitClient | None = None
@@ -157,7 +157,9 @@ class OnceCall:
         except AlreadyDone as error:
             done = error
         else:
-            return (yield from self._recover_or_run_body(report))
+            return (
+                yield from commits.keep_keys_after_writes(self, self._recover_or_run_body(report))
+            )
         report("already_done")
         return self._read_stored_result(done)
 
@@ -172,15 +174,18 @@ class OnceCall:
         except AlreadyDone as error:
             done = error
         else:
-            result = yield from self.run_recover()
-            if result is not NOT_DONE:
-                report("recovered")
-                return (yield from self.store_result(result))
-            report("not_done")
-            self.hold.outcome = "unused"
-            return NOT_DONE
+            return (yield from commits.keep_keys_after_writes(self, self._look_up(report)))
         report("already_done")
         return self._read_stored_result(done)
+
+    def _look_up(self, report: Callable[[ResultSource], object]) -> Flow:
+        result = yield from self.run_recover()
+        if result is not NOT_DONE:
+            report("recovered")
+            return (yield from self.store_result(result))
+        report("not_done")
+        self.hold.outcome = "unused"
+        return NOT_DONE
 
     def _recover_or_run_body(self, report: Callable[[ResultSource], object]) -> Flow:
         attempt, options = self.hold.response.attempt, self.options
@@ -315,8 +320,6 @@ class OnceCall:
         function, key = self.function, self.keys[0]
         kind, error = function.classify_error(raised)
         self._note_user_error(raised, type(error))
-        if self.has_written and (kind != "final" or isinstance(error, Pending)):
-            commits.keep_without_result(self, raised)
         if isinstance(error, Pending):
             if error.key not in (None, key):  # from a `once` function that this one has called
                 return None
@@ -337,7 +340,7 @@ class OnceCall:
         if kind == "final":
             self.hold.raise_if_lost()
             text = function.final_codec.encode(error)
-            if self.has_written:
+            if commits.has_written(self):
                 yield from commits.complete_now_or_after_commit(self, text)
             else:  # the exception usually rolls the transaction back
                 yield Complete(text, function.retain_ms)

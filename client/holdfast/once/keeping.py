@@ -11,6 +11,8 @@ Invariants:
   So the keys are released at the end of the block or of the last such transaction, whichever is later.
 * Only the end of the whole transaction counts. After a savepoint's rollback, it may still act on what it has read under the lock.
 * After the block, a hold refers to its transaction only weakly, so an abandoned transaction frees the keys when it is collected.
+* A transaction that ends without a commit fails the hold. The exception is one that has only read after a commit in the block, and
+  is then closed: by default, reading any attribute after a commit begins such a transaction.
 """
 
 from __future__ import annotations
@@ -112,6 +114,11 @@ class KeepingBlock:
             _watch_django()
         else:
             self.session = watch_session(options.transaction, is_async=is_async)
+        self._earlier_commits = self._count_commits()
+
+    def _count_commits(self) -> int:
+        orm = load_frameworks().sqlalchemy
+        return orm.count_commits(self.session) if orm and self.session is not None else 0
 
     def _list_open(self) -> Sequence[KeepingTransaction]:
         django, orm = load_frameworks()
@@ -178,7 +185,8 @@ class KeepingBlock:
                 return
         if self._is_on_store_file(transaction):
             hold.session.warn_once(SAME_FILE_MESSAGE, hold.response.keys[0])
-        _KeptLock(self._client, hold, transaction).start_observing()
+        follows_commit = self._count_commits() > self._earlier_commits
+        _KeptLock(self._client, hold, transaction, follows_commit=follows_commit).start_observing()
 
 
 def release_lenders(hold: ClientHold, user: object) -> Flow:
@@ -206,9 +214,18 @@ class _KeptLock:
     """The observer of one transaction that keeps one hold. Only the framework's connection or session keeps it alive."""
 
     def __init__(
-        self, client: CommitClient, hold: ClientHold, transaction: KeepingTransaction
+        self,
+        client: CommitClient,
+        hold: ClientHold,
+        transaction: KeepingTransaction,
+        *,
+        follows_commit: bool,
     ) -> None:
         self._client = client
+        self._follows_commit = follows_commit
+        self._earlier_error_id = id(
+            sys.exception()
+        )  # the whole block may run in an `except` clause
         self._hold = hold
         self._transaction = transaction
         self._owners = transaction.owners  # kept alive, so that their ids stay unique
@@ -224,6 +241,10 @@ class _KeptLock:
 
     def discard(self) -> None:
         _note_rollback(self._hold, self._use)
+
+    def is_work_committed(self) -> bool:
+        error = sys.exception()
+        return self._follows_commit and (error is None or id(error) == self._earlier_error_id)
 
     def expect_end(self, is_unreported: Callable[[], bool]) -> None:
         self._hold.session.leave_when(is_unreported, self._hold, self._use)

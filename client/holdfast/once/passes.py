@@ -141,7 +141,7 @@ def _limit_first_call(flow: Flow, clock: Clock) -> Flow:
             step, is_first = flows.Call(call_with_limit, (step,), {}), False
         try:
             result = yield step
-        except Exception as error:  # noqa: BLE001 - the flow handles or raises it
+        except BaseException as error:  # noqa: BLE001 - the flow handles or raises it
             step = flows.resume_after_error(flow, error)
         else:
             step = flows.resume(flow, result)

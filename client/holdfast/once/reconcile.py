@@ -23,6 +23,7 @@ from holdfast.errors import (
     Unsuitable,
 )
 from holdfast.locking.flows import Mark
+from holdfast.once.commits import keep_keys_after_writes
 from holdfast.once.flow import NOT_DONE, PENDING_NOT_FOUND_MESSAGE
 from holdfast.once.function import OnceFunction, find_once_function
 from holdfast.once.restoring import ArgumentsUnavailable
@@ -148,12 +149,16 @@ class KeyLookup:
             return self._report(
                 *(yield from call.reconcile(has_all_arguments=restored.is_complete))
             )
+        return (yield from keep_keys_after_writes(call, self._recover(restored)))
+
+    def _recover(self, restored: RestoredCall) -> Flow:
+        call = restored.call
         result = yield from call.run_recover()
         if result is not NOT_DONE:
             yield from call.store_result(result)
             return self._report("settled")
-        if attempt.doubt_check_after_ms is not None:
-            hold.outcome = "no_effect"
+        if call.hold.response.attempt.doubt_check_after_ms is not None:
+            call.hold.outcome = "no_effect"
             return self._report("missing", PENDING_NOT_FOUND_MESSAGE)
         return (yield from self._reopen_or_rerun(restored))
 

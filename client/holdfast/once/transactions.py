@@ -2,6 +2,25 @@
 
 A framework is watched only if the program has imported it, and has declared a function without `transaction=False`, or a lock
 with `transaction=`. `commits.py` and `keeping.py` have the steps that wait for a transaction.
+
+**Watching never changes what the application's transaction does**: its rows, its exceptions, and what its pool gets back. Every
+watcher in `contrib/` therefore follows two rules.
+
+1. An event that precedes COMMIT or ROLLBACK neither awaits the store nor queries behind the framework's back. An exception from
+   such an event, such as a cancellation, makes SQLAlchemy forget a transaction that the database still has:
+
+       time 0  the event awaits something, and the request is cancelled
+       time 1  SQLAlchemy sends neither COMMIT nor ROLLBACK, and returns the connection to the pool
+       time 2  an unrelated request commits the abandoned rows
+
+   A blocking `Connection` has no later event, so its `rollback` event does wait for the release. If that wait is interrupted,
+   the connection is discarded. A query at any other point must leave a lost connection for the application to find, or else
+   raise its error; it never hides that it has ended the transaction.
+
+2. The end of a transaction is read from its state. Events only make the release prompt, because one that is due may never come,
+   as when the ROLLBACK of a closing session fails. So each `observe` returns a poll, which depends on no such event.
+
+`tests/transactions/` holds the watchers against these rules with generated transactions.
 """
 
 from __future__ import annotations
@@ -81,7 +100,7 @@ class Framework(Protocol):
     def watch_writes(
         self, session: Any, /
     ) -> Sequence[AbstractContextManager[Callable[[], object]]]:
-        """Return contexts that each yield a function, which tells whether the block has made an uncommitted change."""
+        """Return contexts that each yield a function, which tells afterwards whether the block has made an uncommitted change."""
 
 
 class _Django(Framework, Protocol):
@@ -95,6 +114,7 @@ class _SQLAlchemy(Framework, Protocol):
     def resolve_session(self, given: object, *, is_async: bool) -> Any: ...
     def resolve_owner(self, given: object, *, is_async: bool) -> Any: ...
     def list_keeping(self, owner: Any) -> Sequence[KeepingTransaction]: ...
+    def count_commits(self, owner: Any) -> int: ...
     def list_transactions(self, session: Any) -> Sequence[DatabaseTransaction]: ...
     def ask_database_after(self, step: Call, named: Any) -> Call: ...
     def watch_other_sessions(self, named: Any) -> Callable[[], str | None]: ...

@@ -218,12 +218,7 @@ class PaymentCall(OnceCall):
 
     def _continue(self, *, may_send: bool, has_all_arguments: bool = True) -> Flow:
         """Process the payment while its key is locked, and return its outcome, or None if the outcome is still unknown."""
-        try:
-            return (yield from self._advance(may_send, has_all_arguments))
-        except Exception as error:
-            if self.has_written:
-                commits.keep_without_result(self, error)
-            raise
+        return commits.keep_keys_after_writes(self, self._advance(may_send, has_all_arguments))
 
     def _advance(self, may_send: bool, has_all_arguments: bool) -> Flow:
         hold = self.hold
@@ -441,8 +436,6 @@ class PaymentCall(OnceCall):
             processing = yield from self._keep_processing(found)
         else:
             yield from self._await_confirmation(progress, seen)
-        if self.has_written:
-            commits.keep_without_result(self, commits.NotCommitted())
         # A caller that took the payment for failed might try a second card.
         is_undecided = seen.is_processing and not isinstance(progress.outcome, Paid)
         return processing if is_undecided else progress.outcome

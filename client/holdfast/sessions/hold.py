@@ -152,7 +152,7 @@ class HoldSession(Protocol):
         """Record that `user`, such as a transaction, no longer needs the lock. If no user is left, release it in the background."""
 
     def leave_when(self, has_ended: Callable[[], bool], hold: ClientHold, user: object) -> None:
-        """Poll for the end of a commit that has begun, and then call `leave_in_background`."""
+        """Poll for the end of a transaction that is ending, and then call `leave_in_background`."""
 
     def forget(self, hold: ClientHold) -> None:
         """Stop tracking `hold`, after the cluster has acknowledged the release of its lock."""

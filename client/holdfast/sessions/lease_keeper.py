@@ -49,8 +49,8 @@ RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
 LAST_CHANCE_INTERVALS: Final = 2.5
 """The time before a lease is at risk, in renewal intervals, during which extra renewals are sent despite unanswered ones."""
-COMMIT_POLL_PAUSES: Final = (0.1, 0.1, 0.2, 0.4, 0.8, 1.6)
-"""The seconds before each check whether a commit has ended. After the last one, only the renewals check."""
+END_POLL_PAUSES: Final = (0.1, 0.1, 0.2, 0.4, 0.8, 1.6)
+"""The seconds before each check whether a transaction has ended. After the last one, only the renewals check."""
 LONG_TRANSACTION_SECONDS: Final = 30.0
 """How long a transaction may keep a key before the client warns of a forgotten commit. Duplicate calls wait equally long."""
 
@@ -317,12 +317,12 @@ def report_unreleased_holds(holds: list[ClientHold], now: float) -> None:
             log.error(NEVER_RELEASED_MESSAGE, hold.response.keys[0])
 
 
-async def poll_commit(
+async def poll_transaction_end(
     has_ended: Callable[[], bool], hold: ClientHold, user: object, clock: Clock
 ) -> None:
-    """Take `user` out of `hold` once its commit has ended. That is delayed by one pause, to let the framework report it first."""
+    """Take `user` out of `hold` once its transaction has ended. That is delayed by one pause, for the framework's report."""
     was_seen_ended = False
-    for pause in COMMIT_POLL_PAUSES:
+    for pause in END_POLL_PAUSES:
         await clock.sleep_until(clock.now() + pause)
         if was_seen_ended and has_ended():
             hold.session.leave_in_background(hold, user)

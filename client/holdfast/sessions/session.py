@@ -58,7 +58,11 @@ from holdfast.sessions import cleanup
 from holdfast.sessions.hold import ClientHold, KeptState
 from holdfast.sessions.holds import log_lost_locks
 from holdfast.sessions.lease import Lease
-from holdfast.sessions.lease_keeper import LeaseKeeper, poll_commit, report_unreleased_holds
+from holdfast.sessions.lease_keeper import (
+    LeaseKeeper,
+    poll_transaction_end,
+    report_unreleased_holds,
+)
 from holdfast.sessions.release import ENDED_BY_OPERATOR, send_release
 from holdfast.sessions.request_ids import RequestIdAllocator
 
@@ -284,17 +288,17 @@ class Session:
                 log.debug("a hold is left to expire: the client's event loop has closed")
 
     def leave_when(self, has_ended: Callable[[], bool], hold: ClientHold, user: object) -> None:
-        """Poll for the end of a commit that has begun, and then call `leave_in_background`. Thread-safe."""
+        """Poll for the end of a transaction that is ending, and then call `leave_in_background`. Thread-safe."""
 
         def start_polling() -> None:
             if user in hold.users and not self.ended.done():
-                polling = poll_commit(has_ended, hold, user, self.requester.clock)
-                self._background.spawn(polling, "poll a commit")
+                polling = poll_transaction_end(has_ended, hold, user, self.requester.clock)
+                self._background.spawn(polling, "poll the end of a transaction")
 
         try:
             self.ended.get_loop().call_soon_threadsafe(start_polling)
         except RuntimeError:
-            log.debug("a commit is not polled: the client's event loop has closed")
+            log.debug("a transaction is not polled: the client's event loop has closed")
 
     def clean_up(self, hold: ClientHold) -> None:
         """Release the lock of `hold`, or cancel its acquire, in the background. Do nothing if the lock is in use. Idempotent."""
