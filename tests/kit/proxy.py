@@ -67,6 +67,10 @@ class Proxy:
         """
         self._interruptions[self.requests + after] = loses, how
 
+    def forget_interruptions(self) -> None:
+        """Withdraw the calls of `interrupt` whose request has not come."""
+        self._interruptions.clear()
+
     def freeze(self) -> None:
         """Forward nothing more on the open connections, and keep them open."""
         self.frozen += sum(not each.is_set() for each in self._freezers)

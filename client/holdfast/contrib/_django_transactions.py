@@ -131,8 +131,8 @@ class _EndWatch:
     def has_ended(self) -> bool:
         """Return whether the transaction is over. The observer's reference to this method keeps the watch alive."""
         connection = self._connection
-        is_closed = connection.connection is None or connection.closed_in_transaction
-        if is_closed:
+        if _has_lost_transaction(connection):
+            self._observer.discard()  # Django may drop the callback only much later
             return True
         if connection.in_atomic_block and threading.get_ident() == self._thread:
             return not self._is_callback_listed()  # the block may be that of a later transaction
@@ -190,7 +190,8 @@ class DjangoTransaction:
         return None
 
     def _has_ended(self) -> bool:
-        return bool(self.owner.autocommit and not self.owner.in_atomic_block)
+        owner = self.owner
+        return _has_lost_transaction(owner) or bool(owner.autocommit and not owner.in_atomic_block)
 
     @contextlib.contextmanager
     def watch_writes(self) -> Iterator[Callable[[], bool]]:
@@ -385,6 +386,21 @@ def _is_in_transaction(connection: Any) -> bool:
         return is_connected and not connection.autocommit
     is_in_test_case = "django.test" in sys.modules and _is_in_test_case(connection)
     return not is_in_test_case  # whose transaction never commits
+
+
+def _has_lost_transaction(connection: Any) -> bool:
+    """Return whether the connection has closed before Django finished its transaction. Safe from any thread.
+
+    If COMMIT meets a connection that PyMySQL or psycopg2 knows to be lost, Django neither rolls back nor closes it.
+    """
+    driver_connection = connection.connection
+    is_closed = (
+        driver_connection is None
+        or connection.closed_in_transaction
+        or getattr(driver_connection, "closed", False)  # psycopg
+        or not getattr(driver_connection, "open", True)  # MySQL
+    )
+    return bool(is_closed and not connection.autocommit)
 
 
 def _is_in_test_case(connection: Any) -> bool:
