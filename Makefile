@@ -40,7 +40,7 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup programs gate-programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories generated-clients torture live day machines conformance audit clean
+.PHONY: help install setup programs gate-programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories transactions generated-clients torture live day machines conformance audit clean
 
 help: ## list these targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -141,6 +141,10 @@ sim: $(VENV)/.ready-to-develop ## simulate 30 seeds, which must reach every prob
 
 stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster for about five minutes; a failure shrinks to a short story
 	$(BIN)/python -m holdfast_jepsen stories --examples 600 $(ARGS)
+
+transactions: $(VENV)/.ready-with-servers ## run 33,000 generated database transactions with and without Holdfast, with a new seed
+	@seed=$$(date +%s); echo "To repeat this run: make transactions ARGS=--hypothesis-seed=$$seed"; \
+	HOLDFAST_TEST_TRANSACTIONS_SCALE=20 $(PYTEST) tests/contrib/generated --hypothesis-seed=$$seed $(ARGS)
 
 torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of invalid runs go to torture/
 	$(BIN)/python -m holdfast_jepsen sim --seeds 100000000 --minutes $(TORTURE_MINUTES) --jobs 2 \

@@ -10,15 +10,12 @@ import pytest
 import sqlalchemy
 from django import db
 from psycopg import sql
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-import holdfast
-from holdfast.contrib import _sqlalchemy_transactions, _statement_watch
+from holdfast.contrib import _sqlalchemy_transactions
 from kit.waiting import block_until
 
 from .test_transactions import (
-    CREATE,
     INSERT,
     KEY,
     ViewFailed,
@@ -176,21 +173,6 @@ def test_caught_error_in_a_transaction_older_than_the_tracking_leaves_the_doubt(
     assert_retry_books(postgres_shop, collect)
 
 
-@only_alchemy
-def test_earlier_error_is_found_with_a_driver_that_reports_no_status(postgres_shop, monkeypatch):
-    monkeypatch.setattr(_statement_watch, "_read_status", lambda _: None)
-    shop = postgres_shop
-
-    def collect(order: str) -> None:
-        shop.charges.append(order)
-        shop.book(order)
-        catch_error(shop)
-
-    with shop.database.begin():
-        shop.hf.once(KEY, **shop.database.options)(collect)("o")
-    assert_retry_books(shop, shop.hf.once(KEY, recover=shop.find, **shop.database.options)(collect))
-
-
 def define_with_session(shop):
     def book(order: str, session: Session) -> str:
         session.execute(sqlalchemy.text(INSERT.format(order)))
@@ -267,23 +249,3 @@ def test_abandoned_connection_with_a_waiting_result_is_collected(postgres_shop):
     gc.collect()
     assert reference() is None
     block_until(lambda: postgres_shop.totals() == (1, 0, "in_doubt"))
-
-
-async def test_async_session_on_a_connection_waits_for_its_real_commit(locks, postgres_url):
-    async def book(order: str, session: AsyncSession) -> str:
-        await session.execute(sqlalchemy.text(INSERT.format(order)))
-        return order
-
-    engine = create_async_engine(postgres_url)
-    async with engine.begin() as connection:
-        await connection.exec_driver_sql(CREATE)
-    async with holdfast.connect(locks.address) as hf:
-        collect = hf.once(KEY, transaction="session", recover=book)(book)
-        for statement, state in ((DUPLICATE, "in_doubt"), ("SELECT 1", "done")):
-            async with engine.begin() as connection, AsyncSession(connection) as session:
-                await collect("o", session)
-                await session.commit()
-                with suppress(sqlalchemy.exc.IntegrityError):
-                    await connection.exec_driver_sql(statement)
-            assert (await hf.read_lock("orders/o/collect")).closed.by == state
-    await engine.dispose()

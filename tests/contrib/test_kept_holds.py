@@ -10,7 +10,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 import sqlalchemy
-from django.db import IntegrityError, transaction
+from django.db import transaction
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_async_engine
 from sqlalchemy.orm import Session
@@ -592,17 +592,6 @@ async def test_async_session_frees_a_key_before_any_kind_of_rollback_returns(loc
             await session.flush()
         assert await read_states() == ["in_doubt", "in_doubt"]
     await engine.dispose()
-
-
-@both
-def test_refused_commit_on_postgresql_frees_the_key(kind, postgres_url, locks):
-    with open_shop(kind, postgres_url, locks.address) as shop:
-        shop.database.execute("CREATE TABLE late (id int UNIQUE INITIALLY DEFERRED)")
-        errors = (IntegrityError, sqlalchemy.exc.IntegrityError)
-        with pytest.raises(errors), shop.database.begin():  # noqa: PT012 - the view
-            shop.define()("o")
-            shop.database.execute("INSERT INTO late VALUES (1), (1)")
-        assert shop.totals() == (1, 0, "in_doubt")
 
 
 # -- reconcile

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextvars
-from contextlib import suppress
 
 import pytest
 from sqlalchemy import event, text
@@ -93,18 +92,6 @@ def test_rollback_leaves_a_finished_key_finished_and_a_processing_one_pending(
     with rolled_back(shop.database.begin()):
         shop.hf.settle(collect, "o")
     assert (read_rows(shop), shop.state()) == (["Paid"], "done")
-
-
-@both
-def test_book_that_writes_and_raises_keeps_the_key_until_the_transaction_ends(
-    shop, provider, collect
-):
-    provider.fail("book", ViewFailed())
-    with shop.database.begin():
-        with suppress(ViewFailed):
-            collect("o")
-        assert shop.state() == "held"
-    block_until(lambda: shop.state() == "in_doubt")
 
 
 @both

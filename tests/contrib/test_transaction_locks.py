@@ -206,19 +206,6 @@ def test_transaction_that_begins_after_the_acquire_keeps_the_key(shop, by_grant)
     assert state(shop) == "released"
 
 
-@only_alchemy
-@pytest.mark.parametrize("end", ["commit", "rollback", "close", "invalidate"])
-def test_read_after_a_commit_in_the_block_keeps_the_key(shop, end):
-    session = shop.database.session()
-    session.execute(READ)
-    with lock(shop):
-        session.commit()
-        session.execute(READ)
-    assert state(shop) == "held"
-    getattr(session, end)()
-    assert state(shop) == ("released" if end in ("commit", "close") else "failed")
-
-
 @both
 def test_exception_in_the_block_keeps_the_key_and_fails_the_hold(shop):
     with shop.database.begin():

@@ -1,8 +1,8 @@
 """Detects the end of a SQLAlchemy transaction, and tells the locks and `once` results that wait for it.
 
 `once/transactions.py` has the rules. `ConnectionWatch.has_ended` reads the state, and the lease renewals poll it. The events only
-make the release prompt. A session reports its end, unless its last ROLLBACK fails. A connection reports a commit or a rollback only
-beforehand, so one that the caller owns needs other signs:
+make the release prompt. A session reports its end, unless it fails to give up a connection. A connection reports a commit or a
+rollback only beforehand, so one that the caller owns needs other signs:
 
     after               the observers are told
     a commit            when the connection begins again or returns to its pool, if no error has come in between. A lock needs
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
     from holdfast.contrib._sqlalchemy_events import Listener
-    from holdfast.contrib._statement_watch import LockObserver, StatementWatch, TransactionObserver
+    from holdfast.contrib._statement_watch import LockObserver, ResultObserver, StatementWatch
 
 
 _INFO_KEY: Final = "holdfast_listeners"
@@ -66,6 +66,11 @@ class _Awaited(NamedTuple):
     def can_commit(self) -> bool:
         transaction = self.transaction()
         return transaction is not None and transaction.is_valid
+
+    @property
+    def is_lost(self) -> bool:
+        transaction = self.transaction()
+        return transaction is not None and transaction.is_active and not transaction.is_valid
 
 
 class ConnectionWatch:
@@ -111,6 +116,11 @@ class ConnectionWatch:
         )
 
     @property
+    def has_observers(self) -> bool:
+        """Whether a lock or a `once` call has not been told of the end yet."""
+        return bool(self._locks or self._results)
+
+    @property
     def has_results(self) -> bool:
         """Whether a `once` result waits. Unlike a lock, it must know if COMMIT is going to roll back."""
         return any(not each.is_discarded for each in self._results)
@@ -128,14 +138,15 @@ class ConnectionWatch:
         if transaction is None or self in listeners.open:
             return
         listeners.open[self] = None
+        listeners.join_pool_events(connection)
         self._awaited = [*self._awaited, _Awaited(weakref.ref(transaction), is_callers)]
         self._statements[connection] = statements = find_watch(connection)
         for waiting in self._results:
             statements.add(waiting)
 
-    def add_result(self, observer: TransactionObserver) -> WaitingObserver:
+    def add_result(self, observer: ResultObserver) -> WaitingObserver:
         """Let the `observer` of a `once` call wait for the session and all connections, also those attached later."""
-        waiting = WaitingObserver(observer, _await_if_needed)
+        waiting = WaitingObserver(observer, _await_if_needed, began_at=observer.began_at)
         self._results[waiting] = None
         self._has_failed = (
             False  # the new observer has missed that report, and waits for the session's
@@ -159,7 +170,11 @@ class ConnectionWatch:
 
     def note_session_end(self, *, is_committed: bool) -> None:
         """Record the end of the session's transaction. A connection of the caller may still commit what the session has flushed."""
-        if not is_committed:
+        if any(
+            each.is_lost for each in self._awaited
+        ):  # a session may commit without its connection
+            self._discard()
+        elif not is_committed:
             self._discard(spares_committed_locks=self._is_unchanged())
         self._is_session_end_reported = True
         self.report_if_ended()
@@ -177,7 +192,7 @@ class ConnectionWatch:
 
     def note_rollback(self, connection: Connection) -> None:
         """Discard the observers, because `connection` is about to roll back."""
-        if connection.invalidated or not self._is_session_closing():
+        if not self._is_session_closing():
             self.note_change()
         self._discard(spares_committed_locks=self._is_unchanged())
         if not self._is_session_end_reported:
@@ -207,7 +222,8 @@ class ConnectionWatch:
 
     def end_discarded_results(self) -> None:
         """Tell the `once` calls whose writes have been rolled back, before the session's own transaction ends."""
-        self.end_results([each for each in self._results if each.is_discarded])
+        undone = [it for it in self._results if it.is_discarded and not it.has_remaining_rows]
+        self.end_results(undone)
 
     def end_results(self, results: Sequence[WaitingObserver]) -> None:
         """Tell `results` that their writes are committed, or rolled back if they are discarded."""
@@ -231,7 +247,7 @@ class ConnectionWatch:
             each.expect_end(self._is_end_unreported)
 
     def _is_end_unreported(self) -> bool:
-        return bool(self._locks or self._results) and self.has_ended()
+        return self.has_observers and self.has_ended()
 
     def _follow_drop(self, committing_thread: int, _: object) -> None:
         # On another thread this is the garbage collector, which must not wait.
@@ -285,7 +301,7 @@ class _Listeners:
         """The watches of the open transaction."""
         self.lock_watch = ConnectionWatch()
         self._ending: list[ConnectionWatch] = []
-        """The watches of a transaction whose COMMIT or ROLLBACK has begun, and is not confirmed yet."""
+        """The watches of a transaction whose COMMIT or ROLLBACK has begun, until it fails or the next transaction begins."""
         _listeners[connection] = weakref.ref(self)
         methods: dict[str, Listener] = {}
         for suffix in ("_twophase", ""):
@@ -295,21 +311,34 @@ class _Listeners:
         methods["after_cursor_execute"] = self._read_statements
         listen_to_object(connection, methods, wider=connection.engine)
         ensure_listener(connection.engine.pool, "reset", _note_return_to_pool, wider=Pool)
+        ensure_listener(connection.engine.pool, "invalidate", _note_invalidation, wider=Pool)
 
-    def note_error(self, connection: Connection, *, is_lost: bool) -> None:
-        """Tell the watches if an error means that their transaction has failed."""
+    @property
+    def has_observers(self) -> bool:
+        """Whether any watch of the connection has observers."""
+        return any(each.has_observers for each in (*self._ending, *self.open))
+
+    def join_pool_events(self, connection: Connection) -> None:
+        """Let the events of the pool, which name no `Connection`, find these listeners."""
+        if find_driver_connection(connection) is not None:
+            connection.info[_INFO_KEY] = weakref.ref(self)
+
+    def note_error(self, connection: Connection) -> None:
+        """Tell the watches if an error is that of their COMMIT or ROLLBACK."""
         if connection.in_transaction():  # otherwise the error comes after a successful end
             self._fail_ending()
-        if is_lost:
-            for watch in self.open:
-                watch.note_failure()
+
+    def note_loss(self) -> None:
+        """Tell all watches that the connection is discarded, which may also happen on its way back to the pool."""
+        self._fail_ending()
+        for watch in list(self.open):
+            watch.note_failure()
 
     def confirm_end(self, driver_connection: object) -> None:
         """Tell the watches of a COMMIT or ROLLBACK after which no error has come."""
         if is_uncommitted(driver_connection):  # another listener has prevented it
             self._fail_ending()
-        watches, self._ending = self._ending, []
-        _call_all([each.report_if_ended for each in watches])
+        _call_all([each.report_if_ended for each in self._ending])
 
     def _fail_ending(self) -> None:
         watches, self._ending = self._ending, []
@@ -320,23 +349,23 @@ class _Listeners:
         """Return the watches of the open transaction, which is about to end, and await the confirmation for them."""
         watches, self.open = list(self.open), {}
         self._ending += watches
-        if watches and find_driver_connection(connection) is not None:
-            connection.info[_INFO_KEY] = weakref.ref(self)  # the pool's event names no `Connection`
+        if watches:
+            self.join_pool_events(connection)  # some pools give one connection to several callers
         return watches
 
     def _read_statements(self, connection: Connection, *_: object) -> None:
         find_watch(connection)
 
     def _note_begin(self, connection: Connection, *_: object) -> None:
-        if (driver_connection := find_driver_connection(connection)) is None:
-            self._fail_ending()
         try:
-            self.confirm_end(driver_connection)
+            self.confirm_end(find_driver_connection(connection))
         except BaseException:
             # After an exception from this event, SQLAlchemy begins no transaction by itself until it has seen a whole `begin`.
             # Meanwhile `commit` would do nothing.
+            self._ending = []
             connection.begin().close()
             raise
+        self._ending = []
 
     def _note_rollback(self, connection: Connection, *_: object) -> None:
         watches = self._begin_ending(connection)
@@ -376,14 +405,29 @@ def note_error(context: ExceptionContext) -> BaseException | None:
     listeners = _find_listeners(connection)
     note_failed_statement(context, connection, is_observed=bool(listeners and listeners.open))
     if listeners is not None:
-        listeners.note_error(connection, is_lost=context.is_disconnect)
+        listeners.note_error(connection)
     return restore_disconnect(context, connection)
+
+
+def _find_pool_listeners(entry: ConnectionPoolEntry | None) -> _Listeners | None:
+    """Return the listeners of the pooled connection if observers depend on them. Otherwise spare its next users the search."""
+    if entry is None or _INFO_KEY not in entry.info:
+        return None
+    listeners: _Listeners | None = entry.info[_INFO_KEY]()
+    if listeners is not None and listeners.has_observers:
+        return listeners
+    entry.info.pop(_INFO_KEY, None)
+    return None
 
 
 def _note_return_to_pool(
     _: object, entry: ConnectionPoolEntry | None, state: PoolResetState
 ) -> None:
-    if entry is None or (reference := entry.info.pop(_INFO_KEY, None)) is None:
-        return
-    if (listeners := reference()) is not None and state.asyncio_safe:
+    listeners = _find_pool_listeners(entry)
+    if entry is not None and listeners is not None and state.asyncio_safe:
         listeners.confirm_end(entry.driver_connection)
+
+
+def _note_invalidation(_: object, entry: ConnectionPoolEntry, *__: object) -> None:
+    if (listeners := _find_pool_listeners(entry)) is not None:
+        listeners.note_loss()

@@ -29,10 +29,11 @@ from holdfast.contrib._sqlalchemy_statements import (
     find_watch,
     watch_statements,
 )
-from holdfast.contrib._statement_watch import NO_WRITE, next_position
+from holdfast.contrib._statement_watch import NO_WRITE
 from holdfast.fencing.transactions import is_autocommitting, is_in_transaction
 from holdfast.locking.flows import Call
 from holdfast.locking.snapshots import find_caller
+from holdfast.once.transactions import next_position
 from holdfast.stores.sqlite_paths import find_sqlite_file
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
     from holdfast.contrib._sqlalchemy_events import Listener
     from holdfast.contrib._statement_watch import (
         LockObserver,
-        TransactionObserver,
+        ResultObserver,
         WaitingObserver,
         Write,
     )
@@ -434,7 +435,7 @@ class SessionCommit:
         """The file path of the session's default database, or None if that database is not SQLite."""
         return _find_file(self._session.bind)
 
-    def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
+    def observe(self, observer: ResultObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
         watch = self._watch_open_connections()
         self._assign_to_savepoint([watch.add_result(observer)])

@@ -14,12 +14,13 @@ from __future__ import annotations
 import bisect
 import contextlib
 import functools
-import itertools
+import math
 import re
 import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from holdfast.locking import snapshots
+from holdfast.once.transactions import next_position
 from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
@@ -114,9 +115,6 @@ _TAKES_SNAPSHOT: Final = {
     ),
 }
 
-next_position: Final = itertools.count(2).__next__
-"""Return a number that orders an event after all earlier ones of this process."""
-
 
 class Write(NamedTuple):
     """A SQL statement that may have written. `position` orders it against savepoints, failures and waiting results."""
@@ -143,6 +141,14 @@ class TransactionObserver(Protocol):
         """Note that the transaction is ending, and that `end` may not be called. `is_unreported` polls for that case."""
 
 
+class ResultObserver(TransactionObserver, Protocol):
+    """The observer of a `once` call."""
+
+    @property
+    def began_at(self) -> int:
+        """The position at which the call began to run the user's functions."""
+
+
 class LockObserver(TransactionObserver, Protocol):
     """The observer of a lock with `transaction=`, which ends whether or not the commit succeeds."""
 
@@ -154,12 +160,19 @@ class WaitingObserver:
     """An observer waiting for a commit. `position` is a sequence number that orders it against savepoints and failed statements."""
 
     def __init__(
-        self, observer: TransactionObserver, finish: Callable[[Any], object] = bool
+        self,
+        observer: TransactionObserver,
+        finish: Callable[[Any], object] = bool,
+        *,
+        began_at: float = math.inf,
     ) -> None:
         """Begin to wait. `finish` is called with the return value of the observer's `end`, which may need awaiting."""
+        self.began_at: Final = began_at
         self.observer: Final = observer
         self.position: Final = next_position()
         self.is_discarded: bool = False
+        self.has_remaining_rows: bool = False
+        """Whether a rollback to a savepoint has spared earlier writes of the call, so that its keys must stay held."""
         self.watches: Final[list[StatementWatch]] = []
         self._finish = finish
 
@@ -259,7 +272,9 @@ class StatementWatch:
         self.last_write, self._last_guess = write, guess
         self._changes = self._changes if changes is None else changes
         for waiting in self._discard_after(position):
-            waiting.end()
+            waiting.has_remaining_rows = max(write, guess).position > waiting.began_at
+            if not waiting.has_remaining_rows:
+                waiting.end()
 
     def _discard_after(self, position: int) -> list[WaitingObserver]:
         """Handle a rollback to `position`: forget later failures, and discard the observers added later. Return those observers."""

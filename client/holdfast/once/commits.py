@@ -24,6 +24,7 @@ from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch
 from holdfast.locking import snapshots
 from holdfast.locking.flows import Acquire, Complete, Mark, Release
+from holdfast.once.transactions import next_position
 from holdfast.runtime.logs import log
 from holdfast.sessions.hold import TransactionUse
 
@@ -64,6 +65,7 @@ class CallState(Protocol):
     """The members of `OnceCall` that this module uses."""
 
     arguments: dict[str, Any]
+    began_at: int
     client: CommitClient | None
     digest: str
     has_run_body: bool
@@ -90,6 +92,7 @@ class KeptAttempt:
 
     def __init__(self, call: CallState, client: CommitClient, text: str | None) -> None:
         self.hold: Final = call.hold
+        self.began_at: Final = call.began_at
         self.digests: Final = (call.digest, call.options.digest)
         self.text: str | None = text
         """The encoded result or final error; None if the call had none, or a rollback has undone it."""
@@ -190,6 +193,7 @@ class _Observer:
     def __init__(self, attempt: KeptAttempt, transaction: Transaction) -> None:
         self._attempt = attempt
         self._transaction = transaction
+        self.began_at: Final = attempt.began_at
 
     def discard(self) -> None:
         if self._transaction in self._attempt.open:
@@ -287,6 +291,7 @@ def call_and_note_writes(call: CallState, step: Call) -> Flow:
         return (yield step)
     with contextlib.ExitStack() as stack:
         call.write_checks += [stack.enter_context(each) for each in watches]
+        call.began_at = call.began_at or next_position()
         return (yield step)
 
 

@@ -96,6 +96,7 @@ class OnceCall:
     __slots__ = (
         "_body",
         "arguments",
+        "began_at",
         "client",
         "digest",
         "function",
@@ -127,6 +128,8 @@ class OnceCall:
         self.arguments: dict[str, Any] = arguments
         self.digest: str = options.digest  # `take_key` may change the options to an earlier one
         self.has_run_body: bool = False
+        self.began_at: int = 0
+        """The position among the watched statements at which the user's first function began."""
         self.write_checks: list[Callable[[], object]] = []
         """Functions that tell whether the body or `recover` has written in a transaction of the caller."""
         self.kept: commits.KeptAttempt | None = None

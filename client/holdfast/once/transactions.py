@@ -20,13 +20,14 @@ watcher in `contrib/` therefore follows two rules.
 2. The end of a transaction is read from its state. Events only make the release prompt, because one that is due may never come,
    as when the ROLLBACK of a closing session fails. So each `observe` returns a poll, which depends on no such event.
 
-`tests/transactions/` holds the watchers against these rules with generated transactions.
+`tests/contrib/generated/` holds the watchers against these rules with generated transactions.
 """
 
 from __future__ import annotations
 
 import functools
 import inspect
+import itertools
 import os
 import sys
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from holdfast.contrib._statement_watch import LockObserver, TransactionObserver
+    from holdfast.contrib._statement_watch import LockObserver, ResultObserver
     from holdfast.locking.flows import Call, Flow
     from holdfast.locking.snapshots import DatabaseTransaction
     from holdfast.settings import Settings
@@ -53,6 +54,9 @@ _TRANSACTION_CLASSES: Final = (
 )
 _ASYNC_IN_DJANGO: Final = "it is an `async def` inside Django's atomic(); use a blocking function and holdfast.connect_sync"
 _PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, tuple))
+
+next_position: Final = itertools.count(2).__next__
+"""Return a number that orders an event, such as a statement or the start of a call, after all earlier ones of this process."""
 
 
 class KeepingTransaction(Protocol):
@@ -81,7 +85,7 @@ class Transaction(KeepingTransaction, Protocol):
     def has_only_read(self) -> bool:
         """Whether the transaction was begun by a read and has written nothing, so that the application need not commit it."""
 
-    def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
+    def observe(self, observer: ResultObserver) -> Callable[[], bool]:
         """Tell `observer` when the transaction commits, or when the transaction or a currently open savepoint rolls back.
 
         A transaction can end without any callback, so also return a thread-safe function that polls whether it has ended.

@@ -301,8 +301,25 @@ class Run:
             )
         for key, row in self._claimed.items():
             closed = (await resolve(self._client.read_lock(key))).closed
-            if closed and closed.by == "done" and row not in rows:
+            state = closed and closed.by
+            if state == "done" and row not in rows:
                 self.violations.append(f"done: {key!r} is done without {row}")
+            if state is None and key in self._written:
+                self.violations.append(f"done: {key!r} is neither done nor in doubt")
+            if state != "done" and row in rows and self._must_be_done(key):
+                self.violations.append(f"done: {key!r} is {state}, although nothing has failed")
+
+    def _must_be_done(self, key):
+        """Return whether nothing can have kept the result of a call with committed rows from being stored."""
+        has_result = key.startswith(("once", "payment"))
+        has_given_up = any(each in self._names for each in ("rollback", "outer rollback"))
+        closes = self._names.count("close")
+        if self._program.owner in ON_OUTER_CONNECTION:
+            has_given_up |= self._program.steps[-3] != "commit"
+            closes -= 2  # every such program has these
+        else:
+            has_given_up |= self._program.steps[-1] != "commit" and "begin" not in self._names
+        return has_result and not (self._errors or has_given_up or closes)
 
 
 def _name_last_row(block, position):

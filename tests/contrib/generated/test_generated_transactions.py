@@ -3,16 +3,21 @@
 * **No interference:** the application sees the same rows, the same kinds of exceptions, and the same state of its pool.
 * **Exclusion:** a key is never free while rows that were written under it can still commit.
 * **Release:** the keys are free a second after the guarded parts and the transaction have ended.
-* **Done** implies that the rows are committed.
+* **Done** implies that the rows are committed. A call that has run is otherwise in doubt or pending, and not without a reason.
 
-These are the exceptions. "What Holdfast guarantees" in docs/reference/frameworks.md has the same list.
+These are the exceptions. "What watching guarantees" in docs/reference/frameworks.md has the same list.
 
 | exception | property |
 | --- | --- |
 | abandoned COMMIT: the caller is cancelled while the database still commits | exclusion |
+| object added too late: a session keeps an object that is added after a failed flush for its next transaction | exclusion |
+| failed commit in Django: on a lost connection, the transaction can count as open until the request ends | release |
 | result on an open connection: a call's keys wait until a connection of the caller begins again or closes | release |
 | cancelled question: a cancellation in a query of Holdfast discards the connection, as in a query of the caller | no interference |
 | asyncpg's two errors: a lost connection is a `DBAPIError` during a request, and an `InterfaceError` after one | no interference |
+
+The listeners of Holdfast stay for the whole process, so the runs without it cannot show the effect of its question for the
+isolation level. `test_transaction_ends.py` tests that, and other cases that no generated program reaches.
 
 `HOLDFAST_TEST_TRANSACTIONS_SCALE=20` generates twenty times as many programs, and `--hypothesis-seed` chooses others.
 """
@@ -34,6 +39,7 @@ from .databases import AlchemyApplication, DjangoApplication, Server, run_withou
 from .programs import (
     CONNECTION,
     GUARDS,
+    IN_SAVEPOINT,
     JOINED,
     SESSION,
     Disturbance,
@@ -238,6 +244,35 @@ FOUND_CASES = {
         "raise",
         "end of request",
     ),
+    "aborted transaction of a connection": (
+        Program(
+            JOINED,
+            (block("once", "write"), "commit", block("try", "fail"), "close", "outer commit"),
+        ),
+        "raise",
+        "end of request",
+    ),
+    "cancelled return to the pool": (
+        Program(SESSION, (block("once", "write"), "rollback")),
+        "cancel",
+        "rollback",
+    ),
+    "commit of a session whose connection is lost": (
+        Program(
+            JOINED,
+            (block("once", "write", block("try", "read")), "commit", "close", "outer commit"),
+        ),
+        "lose request",
+        "read",
+    ),
+    "rollback to a savepoint that began in the call": (
+        Program(
+            IN_SAVEPOINT,
+            (block("once", "write", "commit", "read"), "rollback", "close", "outer commit"),
+        ),
+        "raise",
+        "end of request",
+    ),
     "cancelled begin after the commit of a connection": (
         Program(CONNECTION, (*LOCKED_WRITE, "read"), ("write", "commit")),
         "cancel",
@@ -248,10 +283,12 @@ FOUND_CASES = {
 
 
 @pytest.mark.parametrize("name", FOUND_CASES)
-@pytest.mark.parametrize("setup", [on("postgres", each) for each in ("psycopg2", "asyncpg")])
+@pytest.mark.parametrize(
+    "setup", [on("postgres", each) for each in ("psycopg2", "psycopg_async", "asyncpg")]
+)
 def test_program_of_a_found_fault_keeps_the_four_properties(comparison, name):
     program, kind, step = FOUND_CASES[name]
     position = list_steps(program.root).index(step)
     kind = kind if kind in comparison.list_kinds() else "interrupt"
-    for count in range(5 if kind == "cancel" else 1):
+    for count in range(8 if kind == "cancel" else 1):
         comparison.check(program, Disturbance(kind, position, count))
