@@ -12,7 +12,7 @@ import asyncpg
 import pytest
 import sqlalchemy
 from django import db
-from sqlalchemy import exc, text
+from sqlalchemy import Pool, exc, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -33,6 +33,7 @@ from .test_transactions import (
     ViewFailed,
     both,
     only_alchemy,
+    only_django,
     open_shop,
     shop,
 )
@@ -156,6 +157,22 @@ def test_close_fails_the_hold_after_an_exception(shop, is_in_block):
     assert state(shop) == "failed"
 
 
+@pytest.mark.parametrize(("is_in_block", "expected"), [(True, "failed"), (False, "released")])
+async def test_close_of_an_async_session_sees_only_an_exception_in_the_block(
+    locks, is_in_block, expected
+):
+    async with holdfast.connect(locks.address) as hf:
+        with suppress(ViewFailed):
+            async with AsyncSession() as session:
+                async with hf.lock("k", transaction=session):
+                    await session.commit()
+                    await session.begin()
+                    if is_in_block:
+                        raise ViewFailed
+                raise ViewFailed
+        assert describe(await hf.read_lock("k")) == expected
+
+
 @only_alchemy
 def test_close_ends_the_hold_cleanly_in_a_retry_inside_an_except_clause(shop):
     try:
@@ -193,7 +210,87 @@ async def test_close_of_an_async_session_ends_the_hold_cleanly_without_a_query(l
     assert statements == ["ROLLBACK;"]
 
 
+# -- the application's own listeners
+
+
+@only_alchemy
+@pytest.mark.parametrize("statement", ["SELECT pg_advisory_unlock_all()", "SELECT 1 / 0"])
+def test_reset_listener_that_queries_or_fails_leaves_a_commit_successful(
+    kind, postgres_url, locks, statement
+):
+    def reset(connection, *_):
+        connection.execute(statement)
+
+    with open_shop(kind, postgres_url, locks.address) as shop:
+        sqlalchemy.event.listen(Pool, "reset", reset)  # on the class, so that it runs first
+        try:
+            with shop.database.begin():
+                shop.define()("o")
+                take(shop)
+        finally:
+            sqlalchemy.event.remove(Pool, "reset", reset)
+        assert (shop.totals(), state(shop)) == ((1, 1, "done"), "released")
+
+
+async def test_listener_that_refuses_the_test_query_leaves_a_commit_successful(locks, postgres_url):
+    def refuse_raw_sql(*, context, **_):
+        if context.compiled is None:
+            raise PermissionError
+
+    engine = create_async_engine(with_driver(postgres_url, "asyncpg"))
+    async with holdfast.connect(locks.address) as hf, AsyncSession(engine) as session:
+
+        @hf.once("k", transaction=session)
+        async def create() -> None:
+            await session.execute(text(CREATE))
+
+        await create()
+        sqlalchemy.event.listen(
+            engine.sync_engine, "before_cursor_execute", refuse_raw_sql, named=True
+        )
+        await session.commit()
+        assert (await hf.read_lock("k")).closed.by == "done"
+    await engine.dispose()
+
+
 # -- lost connections
+
+
+def test_lost_connection_keeps_the_key_while_another_database_can_get_its_objects(postgres_url):
+    with (
+        open_engine(postgres_url) as engine,
+        open_engine("sqlite://") as other,
+        Cluster() as cluster,
+    ):
+        hf = cluster.connect_sync(ttl=600)
+        with Session(engine, binds={Order: other}, autoflush=False) as session:
+            session.execute(READ)
+            with hf.lock("k", transaction=session):
+                session.add(Order(id="o"))
+            end_connections(postgres_url)
+            with pytest.raises(exc.OperationalError):
+                session.execute(READ)
+            cluster.advance_sync(1)
+            assert hf.is_locked("k")
+        assert not hf.is_locked("k")
+
+
+@only_django
+def test_django_gets_the_servers_reason_after_a_failed_call(kind, postgres_url, locks):
+    with open_shop(kind, postgres_url, locks.address) as shop:
+
+        @shop.hf.once(KEY)
+        def collect(order: str) -> None:
+            shop.database.execute(CALL)
+            end_connections(postgres_url)
+            raise ViewFailed
+
+        with (
+            pytest.raises(db.OperationalError, match="terminating"),
+            shop.database.begin(),
+            suppress(ViewFailed),
+        ):
+            collect("o")
 
 
 @pytest.mark.parametrize("has", ["a second database", "an open savepoint"])
@@ -341,6 +438,24 @@ def test_interrupted_release_before_a_rollback_leaves_no_rows_to_the_next_commit
             connection.rollback()
         assert connection.execute(text("SELECT * FROM orders")).all() == []
         block_until(lambda: describe(hf.read_lock("k")) == "failed")
+
+
+async def test_cancelled_commit_does_not_wait_for_the_release_of_each_further_key():
+    async with Cluster() as cluster, AsyncSession() as session:
+        hf = cluster.connect(ttl=600)
+        await session.begin()
+        for key in "abc":
+            async with hf.lock(key, transaction=session):
+                pass
+        cluster.partition(hf)
+        committing = asyncio.create_task(session.commit())
+        await cluster.settle()
+        committing.cancel()
+        await cluster.advance(2)
+        assert committing.cancelled()
+        cluster.heal()
+        await cluster.advance(60)
+        assert [describe(await hf.read_lock(key)) for key in "abc"] == ["released"] * 3
 
 
 SLOW_COMMITS = (

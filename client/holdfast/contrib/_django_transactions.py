@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import selectors
 import sys
 import threading
 import weakref
@@ -252,6 +253,8 @@ class _WatchingWrapper:
         connection = self._connection
         with connection.wrap_database_errors:
             try:
+                if _has_server_hung_up(connection.connection):
+                    return True
                 return has_postgresql_written(functools.partial(fetch_rows, connection.connection))
             except connection.Database.Error as error:
                 if has_aborted_transaction(error):
@@ -386,6 +389,16 @@ def _is_in_transaction(connection: Any) -> bool:
         return is_connected and not connection.autocommit
     is_in_test_case = "django.test" in sys.modules and _is_in_test_case(connection)
     return not is_in_test_case  # whose transaction never commits
+
+
+def _has_server_hung_up(driver_connection: Any) -> bool:
+    """Return whether PostgreSQL has sent something unasked, which inside a transaction means that it has ended the connection.
+
+    A query would use that error up, and Django offers no hook with which the application could be given it later.
+    """
+    with selectors.DefaultSelector() as selector:
+        selector.register(driver_connection.fileno(), selectors.EVENT_READ)
+        return bool(selector.select(0))
 
 
 def _has_lost_transaction(connection: Any) -> bool:

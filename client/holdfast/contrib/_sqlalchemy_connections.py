@@ -31,10 +31,11 @@ from holdfast.contrib._sqlalchemy_statements import (
     restore_disconnect,
 )
 from holdfast.contrib._statement_watch import WaitingObserver, is_uncommitted
+from holdfast.locking.snapshots import DatabaseTransaction, is_active
 from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Iterator, Sequence
 
     from sqlalchemy import Connection, RootTransaction
     from sqlalchemy.engine import ExceptionContext
@@ -81,10 +82,11 @@ class ConnectionWatch:
     ) -> None:
         """Start watching. `outermost` is the session's transaction, if there is one."""
         self._outermost = None if outermost is None else weakref.ref(outermost)
-        self._is_session_end_reported = outermost is None
+        self.is_session_end_reported: bool = outermost is None
         self._unchanged_since = unchanged_since
         """The position of the session's previous commit, unless the session has changed an object or rolled back since."""
         self._has_failed = False
+        """Whether the session can store nothing more, although it has not left. Later observers wait until it has."""
         self._awaited: list[_Awaited] = []
         self._statements: weakref.WeakKeyDictionary[Connection, StatementWatch] = (
             weakref.WeakKeyDictionary()
@@ -104,9 +106,16 @@ class ConnectionWatch:
         outermost = None if self._outermost is None else self._outermost()
         return outermost is None or outermost.session.get_transaction() is not outermost
 
+    def _has_unflushed_objects(self) -> bool:
+        outermost = None if self._outermost is None else self._outermost()
+        if outermost is None:
+            return False
+        session = outermost.session
+        return bool(session.new or session.dirty or session.deleted)
+
     def _is_session_closing(self) -> bool:
         """Return whether the session is inside `close`. Unlike `rollback`, that leaves the transaction before it sends ROLLBACK."""
-        return self._has_session_left() and not self._is_session_end_reported
+        return self._has_session_left() and not self.is_session_end_reported
 
     def _is_unchanged(self) -> bool:
         """Return whether the session has certainly only read since its previous commit."""
@@ -148,9 +157,7 @@ class ConnectionWatch:
         """Let the `observer` of a `once` call wait for the session and all connections, also those attached later."""
         waiting = WaitingObserver(observer, _await_if_needed, began_at=observer.began_at)
         self._results[waiting] = None
-        self._has_failed = (
-            False  # the new observer has missed that report, and waits for the session's
-        )
+        self._has_failed = False
         for statements in self._statements.values():
             statements.add(waiting)
             if statements.last_failure:
@@ -160,7 +167,7 @@ class ConnectionWatch:
     def add_lock(self, lock: LockObserver) -> None:
         """Let `lock` wait for the session and all connections. No statement or savepoint affects it."""
         self._locks.append(lock)
-        self._has_failed = False  # as in `add_result`
+        self._has_failed = False
 
     # -- the events
 
@@ -170,18 +177,17 @@ class ConnectionWatch:
 
     def note_session_end(self, *, is_committed: bool) -> None:
         """Record the end of the session's transaction. A connection of the caller may still commit what the session has flushed."""
-        if any(
-            each.is_lost for each in self._awaited
-        ):  # a session may commit without its connection
+        # A session that has joined the caller's transaction can commit although the connection is lost.
+        if any(each.is_lost for each in self._awaited):
             self._discard()
         elif not is_committed:
             self._discard(spares_committed_locks=self._is_unchanged())
-        self._is_session_end_reported = True
+        self.is_session_end_reported = True
         self.report_if_ended()
 
     def note_commit(self, connection: Connection) -> None:
         """Prepare the release of the locks, because `connection` is about to commit and no event may follow."""
-        if not (self._is_session_end_reported and self._locks):
+        if not (self.is_session_end_reported and self._locks):
             return
         transaction = connection.get_transaction()
         if transaction is not None and not connection.dialect.is_async:
@@ -195,10 +201,10 @@ class ConnectionWatch:
         if not self._is_session_closing():
             self.note_change()
         self._discard(spares_committed_locks=self._is_unchanged())
-        if not self._is_session_end_reported:
+        if not self.is_session_end_reported:
             return
         if _must_not_wait(connection):
-            self._start_polling()
+            self.start_polling()
         else:
             doomed = connection.get_transaction()
             self._awaited = [each for each in self._awaited if each.transaction() is not doomed]
@@ -206,19 +212,22 @@ class ConnectionWatch:
     def note_failure(self) -> None:
         """Discard the observers, because a connection is lost, or its COMMIT or ROLLBACK has failed. No event may follow."""
         self._discard()
-        self._has_failed = True
-        if self._is_session_closing():  # it abandons the connections that it has not closed yet
+        self._has_failed = not self._has_unflushed_objects()  # which another database may still get
+        self.note_discarded_connection()
+
+    def note_discarded_connection(self) -> None:
+        """Poll for the end, because a session that fails to give up a connection neither reports it nor closes its others."""
+        if self._is_session_closing():
             self._awaited = [each for each in self._awaited if each.is_callers]
-        self._start_polling()
+        self.start_polling()
 
     # -- telling the observers
 
     def report_if_ended(self) -> None:
         """Tell the observers if the transaction has ended. Until the session has reported its end, the outcome is unknown."""
-        if self._is_session_end_reported and self.has_ended():
-            with contextlib.ExitStack() as stack:
-                stack.callback(self._end_locks)
-                self.end_results(list(self._results))
+        if self.is_session_end_reported and self.has_ended():
+            self.end_results(list(self._results))
+            self._end_locks()
 
     def end_discarded_results(self) -> None:
         """Tell the `once` calls whose writes have been rolled back, before the session's own transaction ends."""
@@ -227,13 +236,20 @@ class ConnectionWatch:
 
     def end_results(self, results: Sequence[WaitingObserver]) -> None:
         """Tell `results` that their writes are committed, or rolled back if they are discarded."""
-        for each in results:
-            self._results.pop(each, None)
-        _call_all([each.end for each in results])
+        with _poll_if_interrupted([self]):
+            for each in results:
+                each.end()
+                self._results.pop(each, None)
 
     def _end_locks(self) -> None:
-        locks, self._locks = self._locks, []
-        _call_all([functools.partial(_end_lock, each) for each in locks])
+        locks, self._locks = self._locks, []  # so that no poll overtakes these releases
+        with _poll_if_interrupted([self]):
+            try:
+                for each in locks:
+                    _await_if_needed(each.end())
+            except BaseException:
+                self._locks += locks
+                raise
 
     def _discard(self, *, spares_committed_locks: bool = False) -> None:
         for waiting in self._results:
@@ -242,7 +258,8 @@ class ConnectionWatch:
             if not (spares_committed_locks and lock.is_work_committed()):
                 lock.discard()
 
-    def _start_polling(self) -> None:
+    def start_polling(self) -> None:
+        """Let the observers poll for the end, and release their keys in the background."""
         for each in (*self._locks, *(it.observer for it in self._results)):
             each.expect_end(self._is_end_unreported)
 
@@ -266,15 +283,21 @@ def watch_for_lock(connection: Connection, lock: LockObserver) -> ConnectionWatc
     return watch
 
 
-def _call_all(functions: Sequence[Callable[[], object]]) -> None:
-    """Call each function, even if an earlier one is cancelled or interrupted. Otherwise later keys would stay held."""
-    with contextlib.ExitStack() as stack:
-        for each in reversed(functions):
-            stack.callback(each)
+@contextlib.contextmanager
+def _poll_if_interrupted(watches: Sequence[ConnectionWatch]) -> Iterator[None]:
+    """Leave the remaining keys of `watches` to the background if a release is cancelled, so that the caller need not wait."""
+    try:
+        yield
+    except BaseException:
+        for each in watches:
+            each.start_polling()
+        raise
 
 
-def _end_lock(lock: LockObserver) -> None:
-    _await_if_needed(lock.end())
+def _report_ends(watches: Sequence[ConnectionWatch]) -> None:
+    with _poll_if_interrupted(watches):
+        for each in watches:
+            each.report_if_ended()
 
 
 def _await_if_needed(result: object) -> None:
@@ -302,6 +325,7 @@ class _Listeners:
         self.lock_watch = ConnectionWatch()
         self._ending: list[ConnectionWatch] = []
         """The watches of a transaction whose COMMIT or ROLLBACK has begun, until it fails or the next transaction begins."""
+        self._ending_transaction: weakref.ref[DatabaseTransaction] | None = None
         _listeners[connection] = weakref.ref(self)
         methods: dict[str, Listener] = {}
         for suffix in ("_twophase", ""):
@@ -323,22 +347,26 @@ class _Listeners:
         if find_driver_connection(connection) is not None:
             connection.info[_INFO_KEY] = weakref.ref(self)
 
-    def note_error(self, connection: Connection) -> None:
-        """Tell the watches if an error is that of their COMMIT or ROLLBACK."""
-        if connection.in_transaction():  # otherwise the error comes after a successful end
+    def note_error(self) -> None:
+        """Tell the watches if an error is that of their COMMIT or ROLLBACK, and not one that comes after it."""
+        if is_active(self._ending_transaction):
             self._fail_ending()
 
     def note_loss(self) -> None:
-        """Tell all watches that the connection is discarded, which may also happen on its way back to the pool."""
-        self._fail_ending()
+        """Tell all watches that the connection is discarded. On its way back to the pool, that undoes no commit."""
+        self.note_error()
+        for watch in self._ending:
+            watch.note_discarded_connection()
         for watch in list(self.open):
             watch.note_failure()
 
     def confirm_end(self, driver_connection: object) -> None:
-        """Tell the watches of a COMMIT or ROLLBACK after which no error has come."""
+        """Tell the watches of a COMMIT or ROLLBACK after which no error has come, unless their session will do so."""
+        watches = [each for each in self._ending if each.is_session_end_reported]
         if is_uncommitted(driver_connection):  # another listener has prevented it
-            self._fail_ending()
-        _call_all([each.report_if_ended for each in self._ending])
+            for each in watches:
+                each.note_failure()
+        _report_ends(watches)
 
     def _fail_ending(self) -> None:
         watches, self._ending = self._ending, []
@@ -349,6 +377,8 @@ class _Listeners:
         """Return the watches of the open transaction, which is about to end, and await the confirmation for them."""
         watches, self.open = list(self.open), {}
         self._ending += watches
+        transaction = connection.get_transaction()
+        self._ending_transaction = None if transaction is None else weakref.ref(transaction)
         if watches:
             self.join_pool_events(connection)  # some pools give one connection to several callers
         return watches
@@ -374,7 +404,7 @@ class _Listeners:
         if _must_not_wait(connection):
             return
         try:
-            _call_all([each.report_if_ended for each in watches])
+            _report_ends(watches)
         except BaseException as interruption:
             connection.invalidate(interruption)  # SQLAlchemy will not send its ROLLBACK
             raise
@@ -405,7 +435,7 @@ def note_error(context: ExceptionContext) -> BaseException | None:
     listeners = _find_listeners(connection)
     note_failed_statement(context, connection, is_observed=bool(listeners and listeners.open))
     if listeners is not None:
-        listeners.note_error(connection)
+        listeners.note_error()
     return restore_disconnect(context, connection)
 
 

@@ -25,6 +25,7 @@ from holdfast.contrib._statement_watch import (
     is_aborted,
     reports_status,
 )
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -216,10 +217,13 @@ def note_failure_before_commit(connection: Connection) -> None:
         return
     try:
         connection.exec_driver_sql("SELECT 1").close()
-    except Exception:
+    except Exception as error:
         if connection.invalidated:
             raise
-        watch.note_failure()
+        if isinstance(error.__cause__, connection.dialect.loaded_dbapi.Error):
+            watch.note_failure()
+        else:
+            log.debug("a listener has refused the test query before a commit: %r", error)
     except BaseException as interruption:
         connection.invalidate(interruption)  # in case it has struck outside the driver
         raise
@@ -235,8 +239,10 @@ def note_failed_statement(
     unread, failed = watch.unread, context.execution_context
     if context.statement is not None and failed and unread and unread[-1][1]() is failed:
         unread.pop()
-    driver_connection = find_driver_connection(connection)
+    error, driver_connection = context.original_exception, find_driver_connection(connection)
+    if not (context.is_disconnect or isinstance(error, connection.dialect.loaded_dbapi.Error)):
+        return  # the database has refused nothing
     # A driver that reports the transaction's status can still do so at the commit.
     is_needed = is_observed or not reports_status(driver_connection)
-    if is_needed and not has_survived_failure(driver_connection, context.original_exception):
+    if is_needed and not has_survived_failure(driver_connection, error):
         find_watch(connection).note_failure()

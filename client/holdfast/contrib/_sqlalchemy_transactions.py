@@ -443,7 +443,8 @@ class SessionCommit:
 
     def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
         """Notify `observer` when the outermost transactions of the session and its connections have ended. Return a poll."""
-        if self._session.deleted:  # no event shows that `close` forgets these
+        # No event shows that `close` forgets deleted objects.
+        if self._unchanged_since is not None and self._session.deleted:
             self._note_change()
         watch = self._watch_open_connections()
         watch.add_lock(observer)
