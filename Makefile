@@ -142,7 +142,7 @@ sim: $(VENV)/.ready-to-develop ## simulate 30 seeds, which must reach every prob
 stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster for about five minutes; a failure shrinks to a short story
 	$(BIN)/python -m holdfast_jepsen stories --examples 600 $(ARGS)
 
-transactions: $(VENV)/.ready-with-servers ## run 33,000 generated database transactions with and without Holdfast, with a new seed
+transactions: $(VENV)/.ready-with-servers ## run 26,000 generated database transactions with and without Holdfast, with a new seed
 	@seed=$$(date +%s); echo "To repeat this run: make transactions ARGS=--hypothesis-seed=$$seed"; \
 	HOLDFAST_TEST_TRANSACTIONS_SCALE=20 $(PYTEST) tests/contrib/generated --hypothesis-seed=$$seed $(ARGS)
 

@@ -96,69 +96,63 @@ def _list_caught_errors(owner):
     return errors + [block("try", "add invalid", "flush")] * ("session" in owner)
 
 
-def _draw_filler(draw, owner, *, may_end):
+def _draw_filler(random, owner, *, may_end):
     """Draw up to two steps. They end the transaction only if `may_end`."""
     actions = _list_actions(owner)
     choices = [*actions, *actions, *_list_caught_errors(owner), "deferred"]
     choices += [block("savepoint", "write"), block("try", "read")]
     if may_end:
         choices += ["commit", "rollback"] + ["close", "attribute"] * ("session" in owner)
-    return draw(st.lists(st.sampled_from(choices), max_size=2))
+    return random.choices(choices, k=random.choice([0, 0, 1, 2]))
 
 
-def _draw_guard(draw, owner, kinds, *, may_end, inner=()):
+def _draw_guard(random, owner, kinds, *, may_end, inner=()):
     """Draw a guarded part. Its last write is followed by no rollback of its own, so a result claims that row."""
-    wrappers = draw(
-        st.sampled_from([(), (), ("try",), ("try",), ("savepoint",), ("savepoint", "try")])
-    )
+    wrappers = random.choice([(), (), ("try",), ("try",), ("savepoint",), ("savepoint", "try")])
     may_end = may_end and "savepoint" not in wrappers
     ends = [(), (), ("read",), ("call",), *((each,) for each in _list_caught_errors(owner))]
     ends += [("commit",), ("commit", "attribute"), (block("try", "commit"),)] * may_end
-    write = draw(st.sampled_from([each for each in _list_actions(owner) if each in WRITES]))
-    before = _draw_filler(draw, owner, may_end=may_end)
-    guard = block(
-        draw(st.sampled_from(kinds)), *inner, *before, write, *draw(st.sampled_from(ends))
-    )
+    write = random.choice([each for each in _list_actions(owner) if each in WRITES])
+    before = _draw_filler(random, owner, may_end=may_end)
+    guard = block(random.choice(kinds), *inner, *before, write, *random.choice(ends))
     for each in wrappers:
         guard = block(each, guard)
     return guard
 
 
-@st.composite
-def programs(draw, owners):
+def _draw_program(random, owners):
     """Draw a program with one guarded part, or two that follow or contain each other."""
-    owner = draw(st.sampled_from(owners))
-    has_begin = draw(
-        st.sampled_from([True, True, False] if owner == DJANGO else [False, False, True])
-    )
+    owner = random.choice(owners)
+    has_begin = random.choice([True, True, False] if owner == DJANGO else [False, False, True])
     may_end = owner != DJANGO and not has_begin
     calls = () if owner == CONNECTION else CALLS
-    shape = draw(st.sampled_from(["one", "one", "consecutive", "nested"]))
+    shape = random.choice(["one", "one", "consecutive", "nested"])
     if shape == "nested":
-        inner = _draw_guard(draw, owner, (*calls, "second lock"), may_end=False)
-        guards = [_draw_guard(draw, owner, ("lock", *calls[:1]), may_end=may_end, inner=[inner])]
+        inner = _draw_guard(random, owner, (*calls, "second lock"), may_end=False)
+        guards = [_draw_guard(random, owner, ("lock", *calls[:1]), may_end=may_end, inner=[inner])]
     else:
         count = 1 if shape == "one" else 2
-        guards = [_draw_guard(draw, owner, (*calls, *LOCKS), may_end=may_end) for _ in range(count)]
-    before, after = (_draw_filler(draw, owner, may_end=may_end) for _ in range(2))
+        guards = [
+            _draw_guard(random, owner, (*calls, *LOCKS), may_end=may_end) for _ in range(count)
+        ]
+    before, after = (_draw_filler(random, owner, may_end=may_end) for _ in range(2))
     steps = [*before, *guards, *after]
     if has_begin:
         steps = [block("begin", *steps)]
     elif may_end:
-        steps += draw(st.sampled_from([["commit"], ["commit"], ["commit"], ["rollback"], []]))
+        steps += random.choice([["commit"], ["commit"], ["commit"], ["rollback"], []])
     handlers = [(), ("rollback",), ("commit",), ("rollback", "write", "commit")]
-    handler = () if owner == DJANGO else draw(st.sampled_from(handlers))
+    handler = () if owner == DJANGO else random.choice(handlers)
     if owner in ON_OUTER_CONNECTION:
-        ending = draw(st.sampled_from(["outer commit", "outer commit", "outer rollback"]))
+        ending = random.choice(["outer commit", "outer commit", "outer rollback"])
         steps, handler = [*steps, "close", ending], (*handler, "close", ending)
-    return Program(owner, tuple(steps), handler, is_slow=draw(st.booleans()))
+    return Program(owner, tuple(steps), handler, is_slow=random.choice([False, True]))
 
 
-@st.composite
-def cases(draw, owners, kinds):
+def _draw_case(random, owners, kinds):
     """Draw a program, and a disturbance of one of `kinds` at or after its first guarded part, or None."""
-    program = draw(programs(owners))
-    if (kind := draw(st.sampled_from([*kinds, *kinds, None]))) is None:
+    program = _draw_program(random, owners)
+    if (kind := random.choice([*kinds, *kinds, None])) is None:
         return program, None
     names = list_steps(program.root)
     first = next(number for number, name in enumerate(names) if name in GUARDS)
@@ -168,4 +162,9 @@ def cases(draw, owners, kinds):
     ends = ("commit", "rollback", "close", "end of begin", *(f"end of {each}" for each in GUARDS))
     steps += [each for each in steps if names[each].endswith(ends)] * 2
     counts = [0] if kind in ("raise", "interrupt") else [0, 0, 1, 1, 2, 3]
-    return program, Disturbance(kind, draw(st.sampled_from(steps)), draw(st.sampled_from(counts)))
+    return program, Disturbance(kind, random.choice(steps), random.choice(counts))
+
+
+def cases(owners, kinds):
+    """Return the strategy for `_draw_case`. Hypothesis chooses only a seed, because its own mutations mostly repeat a program."""
+    return st.randoms(use_true_random=True).map(lambda it: _draw_case(it, owners, kinds))

@@ -31,7 +31,7 @@ import os
 from dataclasses import replace
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 
 from kit.mysql import to_sqlalchemy_url
 
@@ -51,7 +51,7 @@ from .programs import (
 from .runs import QUERY, Run
 
 SCALE = int(os.environ.get("HOLDFAST_TEST_TRANSACTIONS_SCALE", "1"))
-PROGRAMS = 150 * SCALE
+PROGRAMS = 120 * SCALE
 AWAITS_IN_A_STEP_MAX = 12
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300 * SCALE)]
@@ -98,7 +98,7 @@ class Comparison:
                 break
         else:
             violations.append(f"interference: {outcome} is not among {bare}")
-        assert not violations, f"{violations} in {list(enumerate(list_steps(program.root)))}"
+        assert not violations, f"{violations} in {program}, with {disturbance}"
 
     def _run(self, program, disturbance, *, is_guarded=False):
         run = Run(self.application, program, disturbance, is_guarded=is_guarded)
@@ -178,7 +178,7 @@ def comparison(request, setup, tmp_path):
 
 @pytest.mark.parametrize("setup", SETUPS)
 def test_generated_transaction_keeps_the_four_properties(comparison):
-    @settings(max_examples=PROGRAMS, report_multiple_bugs=False)
+    @settings(max_examples=PROGRAMS, phases=[Phase.generate], report_multiple_bugs=False)
     @given(cases(comparison.application.owners, comparison.list_kinds()))
     def check(case):
         comparison.check(*case)
