@@ -248,10 +248,9 @@ def _describe_changes(session: Session, position: int, unflushed: list[object]) 
 
 def _watch_session(session: Session) -> Callable[[], str | None]:
     """Return a function that names an uncommitted change that the session has made since this call, or returns None."""
+    # Statements get their positions when they are read, so the earlier ones must be read first.
     for each in _list_uncommitted(session):
-        find_last_write(
-            each, may_ask=False
-        )  # reads the earlier statements, so that they stay earlier
+        find_last_write(each, may_ask=False)
     return functools.partial(_describe_changes, session, next_position(), _list_unflushed(session))
 
 

@@ -223,9 +223,8 @@ class _KeptLock:
     ) -> None:
         self._client = client
         self._follows_commit = follows_commit
-        self._earlier_error_id = id(
-            sys.exception()
-        )  # the whole block may run in an `except` clause
+        # The whole block may run in an `except` clause.
+        self._earlier_error_id = id(sys.exception())
         self._hold = hold
         self._transaction = transaction
         self._owners = transaction.owners  # kept alive, so that their ids stay unique

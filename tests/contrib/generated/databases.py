@@ -274,9 +274,8 @@ class DjangoApplication:
         self._database.execute(self.server.write_statement(action, run, name))
 
     async def serve_stranger(self):
-        if (
-            self._connection.in_atomic_block
-        ):  # Django's own fault, if MySQL fails to turn autocommit on
+        # Django stays in an atomic block if MySQL fails to turn autocommit on.
+        if self._connection.in_atomic_block:
             self._connection.close()
             del django_db.connections[self._database.alias]
             return "a connection is unusable"

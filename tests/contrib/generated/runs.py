@@ -57,6 +57,8 @@ class Run:
         self._is_observing = False
         self.cancelled_at = None
         """The position of the step in which the task was first cancelled."""
+        self.error_indexes = {}
+        """For the position of each step that has raised, the index of its error in the outcome."""
         self.outcome = None
         self.violations = []
         """The violations of the properties other than interference."""
@@ -131,6 +133,7 @@ class Run:
                 if self._disturbance.kind == "cancel always":
                     raise
                 asyncio.current_task().uncancel()
+            self.error_indexes[self._position] = len(self._errors)
             self._errors.append(type(error).__name__)
             return True
         return False

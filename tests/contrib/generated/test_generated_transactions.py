@@ -14,6 +14,7 @@ These are the exceptions. "What watching guarantees" in docs/reference/framework
 | failed commit in Django: on a lost connection, the transaction can count as open until the request ends | release |
 | result on an open connection: a call's keys wait until a connection of the caller begins again or closes | release |
 | cancelled question: a cancellation in a query of Holdfast discards the connection, as in a query of the caller | no interference |
+| cancelled release: the cancellation replaces an exception that is on its way, as in any `finally` | no interference |
 | asyncpg's two errors: a lost connection is a `DBAPIError` during a request, and an `InterfaceError` after one | no interference |
 
 The listeners of Holdfast stay for the whole process, so the runs without it cannot show the effect of its question for the
@@ -133,9 +134,15 @@ class Comparison:
         yield self._run(program, Disturbance(kind, position)).outcome
         if position + 1 < len(names):
             yield self._run(program, Disturbance(kind, position + 1)).outcome
-        else:  # the request is over
-            finished = self._run(program, None).outcome
-            yield finished._replace(errors=(*finished.errors, "CancelledError"))
+        undisturbed = self._run(program, None)
+        errors = list(undisturbed.outcome.errors)
+        if (
+            position in undisturbed.error_indexes
+        ):  # a cancelled release replaces the step's own error
+            errors[undisturbed.error_indexes[position]] = "CancelledError"
+            yield undisturbed.outcome._replace(errors=tuple(errors))
+        elif position + 1 == len(names):  # the request is over
+            yield undisturbed.outcome._replace(errors=(*errors, "CancelledError"))
         if names[position].removeprefix("end of ") in (*GUARDS, "begin", "commit", "outer commit"):
             yield self._run(program, Disturbance(kind, position, QUERY)).outcome
         for count in range(1, AWAITS_IN_A_STEP_MAX):
