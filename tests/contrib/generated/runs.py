@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import holdfast
 from holdfast.testing import Cluster
+from kit.waiting import until
 
 from .databases import resolve, run_without_loop
 from .programs import CALLS, LOCKS, ON_OUTER_CONNECTION, WRITES, list_steps
@@ -93,8 +94,9 @@ class Run:
 
     async def _run_request(self):
         if self._application.is_async:
-            task = asyncio.create_task(self._request_with_counted_awaits())
-            await task
+            await asyncio.create_task(self._request_with_counted_awaits())
+            # After a cancellation, SQLAlchemy 2.0 closes a session in a task of its own.
+            await until(lambda: not _list_other_tasks())
         else:
             await self._request()
         if proxy := self._application.server.proxy:
@@ -323,6 +325,11 @@ class Run:
         else:
             has_given_up |= self._program.steps[-1] != "commit" and "begin" not in self._names
         return has_result and not (self._errors or has_given_up or closes)
+
+
+def _list_other_tasks():
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    return [each for each in others if not each.get_name().startswith("holdfast")]
 
 
 def _name_last_row(block, position):
