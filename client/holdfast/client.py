@@ -20,7 +20,6 @@ from holdfast.connection.transport import Encoding
 from holdfast.election import Election
 from holdfast.errors import NotAcquired
 from holdfast.exits import is_work_failure
-from holdfast.keys.key_templates import KeyTemplates
 from holdfast.keys.key_validation import to_key_tuple
 from holdfast.lock import Lock
 from holdfast.locking.cluster_calls import ClusterCalls
@@ -32,6 +31,7 @@ from holdfast.locking.decorator import (
     R,
     lock_async_context_manager,
     locked_options,
+    parse_locked_templates,
     warn_if_in_doubt,
 )
 from holdfast.locking.flows import Call, run_flow
@@ -47,7 +47,11 @@ from holdfast.options import (
 )
 from holdfast.runtime import forks
 from holdfast.runtime.durations import Duration
-from holdfast.runtime.functions import find_wrapped_context_manager_kind, function_name
+from holdfast.runtime.functions import (
+    find_wrapped_context_manager_kind,
+    function_name,
+    is_method_decorator_probe,
+)
 from holdfast.runtime.mistakes import (
     LockDecorator,
     begins_when_called,
@@ -251,7 +255,7 @@ class AsyncClient(ClusterCalls):
     def _declare_locked(
         self, function: Callable[..., object], templates: str | Sequence[str], options: LockOptions
     ) -> LockedFunction:
-        keys_for = KeyTemplates(function, templates)
+        keys_for = parse_locked_templates(function, templates)
         if not options.has_transaction:
             return LockedFunction(keys_for, options)
         from holdfast.once.transaction_locks import TransactionFunction
@@ -345,6 +349,8 @@ class AsyncClient(ClusterCalls):
 
         Args:
             templates: One or more keys with `{argument}` or `{argument.attribute}` placeholders, rendered with `str()`.
+                If the function has `**kwargs`, a placeholder may name one of them, as under Django's `method_decorator`. A call
+                without that keyword argument raises `TypeError` before it takes a lock.
             on_held: What to do if the lock is unavailable. `"raise"` raises `NotAcquired`, `"skip"` returns None, and
                 `"wait"` waits without limit.
             **keywords: The options of `lock`.
@@ -365,7 +371,8 @@ class AsyncClient(ClusterCalls):
             if kind == "async" and not inspect.iscoroutinefunction(function):
                 locked = self._declare_locked(function, templates, options)
                 return lock_async_context_manager(function, locked, self._build_lock)
-            _require_coroutine_function(function)
+            if not is_method_decorator_probe(function):
+                _require_coroutine_function(function)
             locked = self._declare_locked(function, templates, options)
 
             @wraps(function)

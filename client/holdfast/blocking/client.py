@@ -30,7 +30,6 @@ from holdfast.blocking.loop_thread import LoopThread, start_loop_thread
 from holdfast.client import AsyncClient, connect
 from holdfast.errors import ClientClosed, NotAcquired
 from holdfast.exits import is_work_failure
-from holdfast.keys.key_templates import KeyTemplates
 from holdfast.keys.key_validation import to_key_tuple
 from holdfast.locking.decorator import (
     LockedFunction,
@@ -39,6 +38,7 @@ from holdfast.locking.decorator import (
     R,
     lock_context_manager,
     locked_options,
+    parse_locked_templates,
     warn_if_in_doubt,
 )
 from holdfast.locking.flows import Call
@@ -194,7 +194,7 @@ class Client(BlockingClusterCalls):
     def _declare_locked(
         self, function: Callable[..., object], templates: str | Sequence[str], options: LockOptions
     ) -> LockedFunction:
-        keys_for = KeyTemplates(function, templates)
+        keys_for = parse_locked_templates(function, templates)
         if not options.has_transaction:
             return LockedFunction(keys_for, options)
         from holdfast.once.transaction_locks import TransactionFunction

@@ -1,7 +1,8 @@
 """The templates from which `locked`, `once` and the Celery tasks build lock keys.
 
-Templates are checked at decoration, so a misspelled argument fails at import. An argument value is refused if unrelated calls
-would share a key (None, an empty string), or if the key would differ between processes. `key_values.py` has further checks.
+Templates are checked at decoration, so a misspelled argument fails at import. Only `locked` also reads a placeholder from
+`**kwargs`, which is checked at each call. An argument value is refused if unrelated calls would share a key (None, an empty
+string), or if the key would differ between processes. `key_values.py` has further checks.
 """
 
 from __future__ import annotations
@@ -46,13 +47,18 @@ class KeyTemplates:
         function: Callable[..., object],
         templates: str | Sequence[str],
         to_text: Callable[[Any], str] = str,
+        *,
+        reads_kwargs: bool = False,
     ) -> None:
+        """Parse the templates. With `reads_kwargs`, a placeholder that names no parameter is read from `**kwargs`."""
         self._to_text = to_text
         self._name = function_name(function)
         self._signature = signature_of(function)
         parameters = self._signature.parameters
         is_simple = all(each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters.values())
         self._simple_names = parameters.keys() if is_simple else None
+        collectors = (each.name for each in parameters.values() if each.kind is each.VAR_KEYWORD)
+        self._kwargs_name = next(collectors, None) if reads_kwargs else None
         self._templates = [
             self._parse_template(each)
             for each in ([templates] if isinstance(templates, str) else templates)
@@ -162,6 +168,8 @@ class KeyTemplates:
     def _check_placeholder_name(self, template: str, name: str) -> None:
         parameter = self._signature.parameters.get(name)
         if parameter is None:
+            if self._kwargs_name is not None:
+                return
             known = ", ".join(self._signature.parameters) or "none"
             raise ValueError(
                 f"{template!r}: {self._name} has no argument {name!r} (it has: {known})"
@@ -169,9 +177,20 @@ class KeyTemplates:
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             raise ValueError(f"{template!r}: {name!r} of {self._name} is a collection of arguments")
 
+    def _read_from_kwargs(self, name: str, arguments: dict[str, Any]) -> Any:
+        if self._kwargs_name is None:
+            raise KeyError(name)
+        kwargs = arguments[self._kwargs_name]
+        if name not in kwargs:
+            raise TypeError(
+                f"the lock key of {self._name} needs the keyword argument {name!r}, but the call's **{self._kwargs_name} "
+                f"has {', '.join(kwargs) or 'none'}; pass {name}= by name, or correct the key template"
+            )
+        return kwargs[name]
+
     def _render_placeholder(self, path: str, arguments: dict[str, Any]) -> str:
         name, _, attributes = path.partition(".")
-        value = arguments[name]
+        value = arguments[name] if name in arguments else self._read_from_kwargs(name, arguments)
         if type(value) is ConvertedArgument:
             value = value.converted if attributes else value.sent
         if attributes:

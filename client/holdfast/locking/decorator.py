@@ -9,16 +9,17 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeAlias, TypeVar
 from holdfast.errors import InDoubt, NotAcquired
 from holdfast.grant import current_grant as current_grant
 from holdfast.grant import running_grant
+from holdfast.keys.key_templates import KeyTemplates
 from holdfast.locking.flows import Acquire
 from holdfast.options import SkippableOptions, lock_options, option_values
 from holdfast.runtime.durations import to_seconds
+from holdfast.runtime.functions import unwrap_bound_method
 from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
     from holdfast.grant import Grant
-    from holdfast.keys.key_templates import KeyTemplates
     from holdfast.locking.flows import Call, Flow
     from holdfast.options import CallbackWrapper, LockKeywords, LockOptions
 
@@ -49,6 +50,13 @@ def locked_options(
         keywords = {**keywords, "wait": None}
     options = lock_options(keywords, wrap_callback)
     return SkippableOptions(*option_values(options)) if on_held == "skip" else options
+
+
+def parse_locked_templates(
+    function: Callable[..., object], templates: str | Sequence[str]
+) -> KeyTemplates:
+    """Return the key templates of a `locked` function, whose placeholders may also come from its `**kwargs`."""
+    return KeyTemplates(unwrap_bound_method(function), templates, reads_kwargs=True)
 
 
 class LockedFunction:

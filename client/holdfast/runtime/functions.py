@@ -53,6 +53,32 @@ def innermost_function(function: Any) -> Any:
     return innermost_function(type(function).__call__)
 
 
+def unwrap_bound_method(function: Callable[..., object]) -> Callable[..., object]:
+    """Return the bound method that `function` stands for under Django's `method_decorator`, or else `function` itself.
+
+    Django passes `wraps(method)(partial(bound_method))` to a decorator. Its signature lists `self`, which no call passes.
+    """
+    inner = inspect.unwrap(
+        function, stop=lambda each: _is_plain_partial(each) or hasattr(each, "__signature__")
+    )
+    return inner.func if _is_plain_partial(inner) and hasattr(inner, "__wrapped__") else function
+
+
+def _is_plain_partial(function: object) -> bool:
+    """Return whether `function` is a partial of a bound method that adds no arguments."""
+    return (
+        isinstance(function, functools.partial)
+        and inspect.ismethod(function.func)
+        and not (function.args or function.keywords)
+    )
+
+
+def is_method_decorator_probe(function: Callable[..., object]) -> bool:
+    """Return whether `function` is the plain `def` that Django's `method_decorator` decorates at import, and never calls."""
+    origin = getattr(function, "__module__", None), getattr(function, "__name__", None)
+    return origin == ("django.utils.decorators", "dummy")
+
+
 def is_coroutine_or_generator(function: Callable[..., object]) -> bool:
     """Return whether calling `function` only creates a coroutine or a generator."""
     return (

@@ -278,6 +278,58 @@ class TestBlocking:
         assert threaded_cluster.holds == {}
 
 
+class TestKeywordPlaceholders:
+    """Tests of placeholders that `locked` reads from `**kwargs`."""
+
+    @pytest.fixture
+    def hf(self) -> Iterator[holdfast.Client]:
+        with holdfast.connect_sync("memory://") as client:
+            yield client
+
+    def test_blocking_placeholders_come_from_parameters_and_from_kwargs(self, hf: Any) -> None:
+        @hf.locked("{shop}/{pk}/{order.id}")
+        def work(shop: str, **rest: Any) -> tuple[str, list[str]]:
+            return holdfast.current_grant().key, list(rest)
+
+        assert work("s", pk=1, order=Order(3, "c")) == ("s/1/3", ["pk", "order"])
+
+    async def test_async_placeholder_comes_from_kwargs(self, kit: Any) -> None:
+        @kit.client().locked("accounts/{pk}")
+        async def work(*args: int, **kwargs: int) -> str:
+            return holdfast.current_grant().key
+
+        assert await work(pk=1) == "accounts/1"
+        asked = len(kit.cluster.seen)
+        with pytest.raises(TypeError, match="keyword argument 'pk'"):
+            await work(1)
+        assert len(kit.cluster.seen) == asked
+
+    @pytest.mark.parametrize("on_held", ["raise", "skip"])
+    def test_call_without_the_keyword_raises_type_error_before_any_lock_is_requested(
+        self, hf: Any, on_held: str
+    ) -> None:
+        work = hf.locked(["held", "accounts/{pk}"], on_held=on_held)(lambda **_: pytest.fail("ran"))
+        with hf.lock("held"), pytest.raises(TypeError, match=r"'pk'.* has id; pass pk= by name"):
+            work(id=1)
+
+    def test_value_from_kwargs_is_checked_like_any_other(self, hf: Any) -> None:
+        with pytest.raises(ValueError, match="pk is None"):
+            hf.locked("accounts/{pk}")(lambda **_: pytest.fail("ran"))(pk=None)
+
+    def test_function_without_kwargs_is_refused_at_decoration(self, hf: Any) -> None:
+        with pytest.raises(ValueError, match="no argument 'pk'"):
+            hf.locked("accounts/{pk}")(lambda request, *args: None)
+
+    def test_once_and_payment_do_not_read_placeholders_from_kwargs(self, hf: Any) -> None:
+        for decorate in (
+            hf.once("accounts/{pk}"),
+            hf.once("fixed", lock="accounts/{pk}"),
+            hf.payment("accounts/{pk}", find=None, book=lambda *_, **__: None, resend_for=0),
+        ):
+            with pytest.raises(ValueError, match="no argument 'pk'"):
+                decorate(lambda **_: None)
+
+
 class TestReentry:
     """Tests of `reentrant=True`, which the client implements without involving the cluster."""
 
