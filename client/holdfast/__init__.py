@@ -10,6 +10,7 @@ library is loaded when a client is made.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 from typing import TYPE_CHECKING
 
@@ -225,6 +226,10 @@ _LAZY_NAMES = {
 _MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for name in names}
 
 _moved.install_alias_finder()
+# Now, because Python refuses this import once the main thread has ended (runtime/late_threads.py). If that is already the case,
+# only the libraries that need it fail.
+with contextlib.suppress(RuntimeError):
+    importlib.import_module("concurrent.futures.thread")
 
 
 def __getattr__(name: str) -> object:

@@ -6,12 +6,12 @@ call is repeated (`Duplicate` without differences: it took effect).
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
 from holdfast.runtime.forks import ProcessLocal
+from holdfast.runtime.late_threads import call_on_thread
 from holdfast.runtime.mistakes import guard_unawaited_calls
 from holdfast_ledger.database import LOCK_WAIT_MS, Target
 from holdfast_ledger.ledger import PAGE_SIZE, Ledger
@@ -57,7 +57,7 @@ class AsyncLedger:
         self._open_mutex = ProcessLocal(threading.Lock)
 
     async def __aenter__(self) -> Self:
-        await asyncio.to_thread(self._get_or_open_ledger)
+        await call_on_thread(self._get_or_open_ledger)
         return self
 
     async def __aexit__(self, *_exc: object) -> None:
@@ -65,13 +65,13 @@ class AsyncLedger:
 
     async def aclose(self) -> None:
         """Close the database connections, unless the caller supplied an open `Ledger`."""
-        await asyncio.to_thread(self._close)
+        await call_on_thread(self._close)
 
     async def raise_floor(
         self, key: str | Sequence[str] | FencedGrant, fence: int | None = None
     ) -> None:
         """Refuse all further writes of earlier holders, as `Ledger.raise_floor` does."""
-        await asyncio.to_thread(lambda: self._get_or_open_ledger().raise_floor(key, fence))
+        await call_on_thread(lambda: self._get_or_open_ledger().raise_floor(key, fence))
 
     async def capture(
         self,
@@ -87,7 +87,7 @@ class AsyncLedger:
         exist_ok: bool = False,
     ) -> Payment:
         """Book a full or partial capture, as `Ledger.capture` does."""
-        return await asyncio.to_thread(
+        return await call_on_thread(
             lambda: self._get_or_open_ledger().capture(
                 key,
                 payment=payment,
@@ -115,7 +115,7 @@ class AsyncLedger:
         exist_ok: bool = False,
     ) -> Payment:
         """Book a full or partial refund, as `Ledger.refund` does."""
-        return await asyncio.to_thread(
+        return await call_on_thread(
             lambda: self._get_or_open_ledger().refund(
                 key,
                 payment=payment,
@@ -140,7 +140,7 @@ class AsyncLedger:
         exist_ok: bool = False,
     ) -> Payment:
         """Undo a capture, as `Ledger.reverse_capture` does."""
-        return await asyncio.to_thread(
+        return await call_on_thread(
             lambda: self._get_or_open_ledger().reverse_capture(
                 key,
                 payment=payment,
@@ -162,7 +162,7 @@ class AsyncLedger:
         exist_ok: bool = False,
     ) -> Payment:
         """Undo a refund, as `Ledger.reverse_refund` does."""
-        return await asyncio.to_thread(
+        return await call_on_thread(
             lambda: self._get_or_open_ledger().reverse_refund(
                 key,
                 payment=payment,
@@ -182,7 +182,7 @@ class AsyncLedger:
         capture_id: str | UUID | None = None,
     ) -> Payment | None:
         """Look up one capture or refund, as `Ledger.payment` does."""
-        return await asyncio.to_thread(
+        return await call_on_thread(
             lambda: self._get_or_open_ledger().payment(
                 payment, action, refund_id=refund_id, capture_id=capture_id
             )
@@ -190,43 +190,43 @@ class AsyncLedger:
 
     async def captures(self, payment: str | UUID) -> tuple[Payment, ...]:
         """List the captures of a payment, as `Ledger.captures` does."""
-        return await asyncio.to_thread(lambda: self._get_or_open_ledger().captures(payment))
+        return await call_on_thread(lambda: self._get_or_open_ledger().captures(payment))
 
     async def refunds(self, payment: str | UUID) -> tuple[Payment, ...]:
         """List the refunds of a payment, as `Ledger.refunds` does."""
-        return await asyncio.to_thread(lambda: self._get_or_open_ledger().refunds(payment))
+        return await call_on_thread(lambda: self._get_or_open_ledger().refunds(payment))
 
     async def refundable(self, payment: str | UUID) -> int:
         """Return how much of a payment is left to refund, as `Ledger.refundable` does."""
-        return await asyncio.to_thread(lambda: self._get_or_open_ledger().refundable(payment))
+        return await call_on_thread(lambda: self._get_or_open_ledger().refundable(payment))
 
     async def net_amount(self, payment: str | UUID) -> int:
         """Return what was paid after refunds and reversals, as `Ledger.net_amount` does."""
-        return await asyncio.to_thread(lambda: self._get_or_open_ledger().net_amount(payment))
+        return await call_on_thread(lambda: self._get_or_open_ledger().net_amount(payment))
 
     async def bookings(
         self, *, since: datetime | None = None, after: Payment | None = None, limit: int = PAGE_SIZE
     ) -> tuple[Payment, ...]:
         """List one page of the captures and refunds, as `Ledger.bookings` does."""
-        return await asyncio.to_thread(
+        return await call_on_thread(
             lambda: self._get_or_open_ledger().bookings(since=since, after=after, limit=limit)
         )
 
     async def orders(self) -> frozenset[tuple[str, str]]:
         """Return every booked `(payment, action)` pair, as `Ledger.orders` does."""
-        return await asyncio.to_thread(lambda: self._get_or_open_ledger().orders())
+        return await call_on_thread(lambda: self._get_or_open_ledger().orders())
 
     async def floor(self, key: str) -> int | None:
         """Return the highest fence seen for `key`, as `Ledger.floor` does."""
-        return await asyncio.to_thread(lambda: self._get_or_open_ledger().floor(key))
+        return await call_on_thread(lambda: self._get_or_open_ledger().floor(key))
 
     async def balances(self) -> dict[tuple[str, str], int]:
         """Return the balance of every account, as `Ledger.balances` does."""
-        return await asyncio.to_thread(lambda: self._get_or_open_ledger().balances())
+        return await call_on_thread(lambda: self._get_or_open_ledger().balances())
 
     async def check_balanced(self) -> Books:
         """Verify that the ledger balances and return its totals, as `Ledger.check_balanced` does."""
-        return await asyncio.to_thread(lambda: self._get_or_open_ledger().check_balanced())
+        return await call_on_thread(lambda: self._get_or_open_ledger().check_balanced())
 
     # -- in a thread
 

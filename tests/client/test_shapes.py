@@ -42,6 +42,7 @@ def work():
 threading.Thread(target=work).start()
 """,
     "A pool of threads": """
+from concurrent.futures import ThreadPoolExecutor
 hf = holdfast.connect_sync(url)
 with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
     assert one.submit(hf.acquire_lock, "k").result()
@@ -127,6 +128,7 @@ assert threading.active_count() < 10
 print("done")
 """,
     "A signal handler": """
+from concurrent.futures import ThreadPoolExecutor
 hf = holdfast.connect_sync(url)
 with ThreadPoolExecutor(1) as pool:
     assert pool.submit(hf.acquire_lock, "k").result()
@@ -144,10 +146,10 @@ print("done", flush=True)
 }
 BEGIN = """
 import asyncio, multiprocessing, signal, sys, threading
-from concurrent.futures import ThreadPoolExecutor
 import holdfast
 url = sys.argv[1]
 """
+"""It must not import `ThreadPoolExecutor`, which would hide that the client imports it after the main thread has ended."""
 
 
 def lines() -> Iterator[str]:

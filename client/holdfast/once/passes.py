@@ -8,7 +8,7 @@ import contextvars
 import inspect
 import math
 import time
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClosedKeyView, ClosedPage
 from holdfast.results.reconciliation import UPGRADE_MESSAGE
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.late_threads import WorkerThreads
 from holdfast.wire import LIST_LIMIT_MAX
 
 if TYPE_CHECKING:
@@ -282,7 +283,7 @@ def run_in_threads(scheduler: Scheduler, run_turn: Callable[[Turn], None]) -> No
     concurrency, running = scheduler.options.concurrency, dict[Future[None], "Turn"]()
     handler_count = sum(map(len, scheduler.handlers_by_client.values()))
     threads_max = handler_count * (concurrency + HANGING_MAX)
-    with ThreadPoolExecutor(threads_max, "holdfast reconcile") as pool:
+    with WorkerThreads(threads_max, "holdfast reconcile") as pool:
         while running or not scheduler.is_finished:
             turn = scheduler.start_turn(now := boot_seconds())
             if turn is not None and concurrency == 1:

@@ -10,11 +10,12 @@ import asyncio
 import math
 import threading
 import time
-from concurrent import futures
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.threads import DaemonThreadPool
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -79,9 +80,9 @@ def _is_loop_frozen() -> bool:
 
 
 async def _sleep_on_thread(seconds: float) -> None:
-    ended, pool = threading.Event(), futures.ThreadPoolExecutor(1, "holdfast: timer")
+    ended, pool = threading.Event(), DaemonThreadPool("timer", 1)
     try:
-        await asyncio.get_running_loop().run_in_executor(pool, ended.wait, seconds)
+        await pool.submit(partial(ended.wait, seconds))
     finally:
         ended.set()
-        pool.shutdown(wait=False)
+        pool.close()

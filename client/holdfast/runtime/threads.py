@@ -226,3 +226,5 @@ DNS_EXECUTOR: Final = SharedExecutor("names", 16)
 """The default executor of the client's event loops, mainly for DNS. Each hanging lookup occupies one thread."""
 CALLBACK_EXECUTOR: Final = SharedExecutor(_CALLBACKS, 32)
 """The executor for user callbacks such as `on_lost`, which may block indefinitely."""
+LATE_EXECUTOR: Final = SharedExecutor(f"late {_CALLBACKS}", 32)
+"""Stands in for the default executor of the application's event loops after the main thread has ended. It may run user code."""

@@ -21,6 +21,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
 from holdfast.connection.transport import NotSent
+from holdfast.runtime.late_threads import connect_with_lookup
 from holdfast.stores.base import Refusal
 from holdfast.stores.redis.functions import PREFIX
 from holdfast.wire import Code
@@ -168,11 +169,11 @@ async def get_connection(
         if node is not None and node != (connection.host, connection.port):
             await connection.disconnect(nowait=True)
             connection.host, connection.port = node
-        await pool.ensure_connection(connection)
+        await connect_with_lookup(lambda: pool.ensure_connection(connection))
         # Version 8 takes the end of a closed connection for a maintenance notification.
         if hasattr(connection, "can_read") and await connection.can_read():
             await connection.disconnect(nowait=True)
-            await connection.connect()
+            await connect_with_lookup(connection.connect)
     except BaseException as error:
         await connection.disconnect(nowait=True)
         await pool.release(connection)

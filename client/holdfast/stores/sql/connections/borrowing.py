@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Engine, event
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.late_threads import WorkerThreads, connect_with_lookup
 from holdfast.runtime.native_threads import Caller, call_in_place
 from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.root_spans import suppress_root_spans
@@ -205,8 +205,8 @@ def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, 
             suppress_root_spans(),
             asyncio.Runner(loop_factory=None if HAS_POSIX else asyncio.SelectorEventLoop) as runner,
         ):
-            return runner.run(probe())
+            return runner.run(connect_with_lookup(probe))
 
     # The caller's thread may be running a loop.
-    with _report_hook_errors(given), ThreadPoolExecutor(1) as thread:
+    with _report_hook_errors(given), WorkerThreads(1, "holdfast: probe") as thread:
         return thread.submit(run_probe).result()

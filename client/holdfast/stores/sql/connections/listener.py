@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
+from holdfast.runtime.late_threads import call_on_thread, connect_with_lookup
 from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.listener import Listener
@@ -34,7 +35,7 @@ REVIEW_SECONDS: Final = 10.0
 class NotificationListener(Listener):
     """The receiver of PostgreSQL wake-up notifications."""
 
-    errors = psycopg.Error, OSError
+    errors = psycopg.Error, OSError, RuntimeError  # the last if no thread can look the host up
 
     def __init__(
         self,
@@ -63,10 +64,12 @@ class NotificationListener(Listener):
         if self._given is not None:
             call_given = choose_caller(self._given, self._watchdog.call_driver)
             with suppress_root_spans():
-                arguments = arguments | await asyncio.to_thread(
+                arguments = arguments | await call_on_thread(
                     call_given, read_connection_parameters, self._given
                 )
-        connection = await psycopg.AsyncConnection.connect(**arguments, autocommit=True)
+        connection = await connect_with_lookup(
+            lambda: psycopg.AsyncConnection.connect(**arguments, autocommit=True)
+        )
         # psycopg itself reads the notifications that arrive during a query.
         connection.add_notify_handler(lambda message: self._wake(message.payload))
         deadline = self._watchdog.watch(connection, connection.fileno())
