@@ -90,7 +90,7 @@ class Database:
 
         Raises:
             NotImplementedError: The database is not SQLite, PostgreSQL, MySQL or MariaDB.
-            ValueError: The driver is asynchronous, or the address is invalid.
+            ValueError: The address is invalid.
             ModuleNotFoundError: The driver is not installed.
             TypeError: `target` names no database.
         """

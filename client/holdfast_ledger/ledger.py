@@ -101,7 +101,7 @@ class Ledger:
             UnsafeFile: Other processes could open the SQLite file without seeing the writes of this one.
             Unsuitable: The role or account may not use or create the tables, or several PostgreSQL schemas could be meant; a
                 MySQL server or table cannot keep exact books; SQLite is older than 3.35; or the target is a SQLite file on Windows.
-            ValueError: The URL names an asynchronous driver, or a table of the application conflicts with the ledger's.
+            ValueError: The address is invalid, or a table of the application conflicts with the ledger's.
         """
         if isinstance(lock_wait_ms, timedelta):
             lock_wait_ms = round(lock_wait_ms / timedelta(milliseconds=1))

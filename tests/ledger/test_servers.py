@@ -80,15 +80,3 @@ def test_capture_works_behind_pgbouncer_and_leaves_no_session_state(
             assert one.check_balanced().captures == 12
         with psycopg.connect(pooled.replace("+psycopg", ""), prepare_threshold=None) as session:
             assert session.execute("SHOW lock_timeout").fetchone() == ("0",)
-
-
-@pytest.mark.parametrize(
-    ("address", "right"),
-    [
-        ("postgresql+asyncpg://u:hunter2@h/n", "postgresql://u:***@h/n"),
-        ("sqlite+aiosqlite:///ledger.db", "sqlite:///ledger.db"),
-    ],
-)
-def test_async_driver_url_is_rejected_with_suggested_url(address: str, right: str) -> None:
-    with pytest.raises(ValueError, match=re.escape(f"write {right}")):
-        Ledger(address)

@@ -6,9 +6,11 @@ import asyncio
 import sys
 
 import pytest
+from sqlalchemy import make_url
 
 import holdfast
 from holdfast.stores.address import parse_store_address
+from holdfast_ledger import Ledger
 from holdfast_ledger.database import Database
 
 EXTRA = "pip install 'holdfast-locks[postgres]'"
@@ -41,21 +43,13 @@ ON_STORE_AND_LEDGER = pytest.mark.parametrize("open_database", [holdfast.connect
         ),
         ("postgresql+psycopg://h/n", "psycopg", ModuleNotFoundError, "write postgresql://"),
         ("postgresql+psycopg://h/n", "psycopg psycopg2", ModuleNotFoundError, EXTRA),
-        ("postgres+asyncpg://h/n", "psycopg", ValueError, "write postgresql://h/n"),
         ("postgres://h/n", "psycopg psycopg2", ModuleNotFoundError, f"not installed: {EXTRA}"),
-        (
-            "postgresql+asyncpg://u:pw@h/n?ssl=require",
-            "",
-            ValueError,
-            "write postgresql://u:***@h/n?sslmode=require",
-        ),
         (
             "postgres+asyncpg://h/n",
             "psycopg psycopg2",
-            ValueError,
-            f"write postgresql://h/n and run {EXTRA}",
+            ModuleNotFoundError,
+            f"not installed: {EXTRA}",
         ),
-        ("sqlite+aiosqlite:///a.db", "psycopg", ValueError, "write sqlite:///a.db"),
         ("sqlite+typo:///a.db", "", ValueError, "write sqlite://"),
         (
             "sqlite+pysqlcipher:///a.db",
@@ -81,6 +75,45 @@ def test_other_postgres_driver_is_refused_with_the_plain_scheme(monkeypatch, ope
     monkeypatch.setitem(sys.modules, driver, None)
     with pytest.raises((ValueError, ModuleNotFoundError), match=r"write postgresql://(h/n)?$"):
         open_database(f"postgresql+{driver}://h/n")
+
+
+@pytest.mark.parametrize(
+    ("given", "used"),
+    [
+        ("sqlite+aiosqlite:////locks.db?timeout=5", "sqlite:////locks.db?timeout=5"),
+        ("postgresql+psycopg_async://u:p@h/n", "postgresql+psycopg://u:p@h/n"),
+        ("postgres+asyncpg://h/n?prepared_statement_cache_size=0", "postgresql+psycopg://h/n"),
+        (
+            "postgresql+asyncpg://h/n?statement_cache_size=0&max_cached_statement_lifetime=1&max_cacheable_statement_size=2",
+            "postgresql+psycopg://h/n",
+        ),
+        *(
+            (f"postgresql+asyncpg://h/n?ssl={mode}", f"postgresql+psycopg://h/n?sslmode={mode}")
+            for mode in ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
+        ),
+        # An unknown requirement reaches the driver, which refuses it.
+        ("postgresql+asyncpg://h/n?ssl=sure", "postgresql+psycopg://h/n?ssl=sure"),
+        ("postgresql+asyncpg://h/n?direct_tls=true", "postgresql+psycopg://h/n?direct_tls=true"),
+        ("mysql+aiomysql://u:p@h/n?charset=utf8mb4", "mysql+pymysql://u:p@h/n?charset=utf8mb4"),
+        ("mariadb+asyncmy://h/n?async_fallback=true", "mysql+pymysql://h/n"),
+    ],
+)
+def test_address_with_an_asyncio_driver_is_read_alike_as_text_and_as_url(given, used):
+    for address in (given, make_url(given)):
+        assert parse_store_address(address).url == used
+        assert Database(address).engine.url == make_url(used)
+
+
+def test_asyncpg_address_serves_the_client_and_the_ledger_and_keeps_its_tls_mode(postgres_url):
+    address = postgres_url.replace("+psycopg", "+asyncpg") + "?prepared_statement_cache_size=0"
+    with holdfast.connect_sync(address) as hf, hf.lock("k") as grant, Ledger(address) as ledger:
+        ledger.raise_floor(grant)
+        assert ledger.floor("k") == grant.fence
+    with (
+        holdfast.connect_sync(f"{address}&ssl=require", timeout=0.5) as hf,
+        pytest.raises(holdfast.Unreachable, match="SSL was required"),
+    ):
+        hf.acquire_lock("k")
 
 
 def test_short_postgres_scheme_keeps_its_driver():

@@ -9,7 +9,8 @@ Invariants:
 * Holdfast's own options are parameters of the address, for every store in the same way: `?fence_floor=41`, for database servers
   `?max_connections=3`, and for PostgreSQL `?direct=host:port` and `?schema=name`. So they can be given wherever an address can
   (`--endpoints`, the settings of Celery and Django).
-* An address works as a hosting provider prints it. Of several TLS requirements, the strictest applies.
+* An address works as a hosting provider prints it, and as an asyncio program gives it to SQLAlchemy. Of several TLS requirements,
+  the strictest applies.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 
 CLUSTER_SCHEMES: Final = ("http", "https")
 ASYNCIO_DRIVERS: Final = ("aiosqlite", "asyncpg", "psycopg_async", "aiomysql", "asyncmy")
-"""SQLAlchemy's asyncio drivers, which are rejected because Holdfast calls the database from its own threads."""
+"""SQLAlchemy's asyncio drivers, in whose place Holdfast uses its default driver, because it calls the database from threads."""
 MYSQL_SCHEMES: Final = ("mysql", "mariadb")
 SCHEMA_BYTES_MAX: Final = 63
 """The longest name that PostgreSQL does not truncate."""
@@ -83,7 +84,8 @@ _FOREIGN_OPTIONS: Final = {
     r"channelbinding=(disable|prefer|require)": r"channel_binding=\1",
     r"(requiressl|verifyservercertificate|ssldisabled)=false|allowpublickeyretrieval=true": "",
     r"((auto)?reconnect|pgbouncer|supa|workaround|connectionlimit|pool(timeout)?|uselibpqcompat)=.*": "",
-    r"(statementcachesize|servertimezone|useunicode|characterencoding|parsetime|family)=.*": "",
+    r"(servertimezone|useunicode|characterencoding|parsetime|family|asyncfallback)=.*": "",
+    r"((prepared)?statementcachesize|stmtcachesize|maxcachedstatementlifetime|maxcacheablestatementsize)=.*": "",
 }  # fmt: skip
 """What replaces the options of other client libraries, strictest TLS first. Those that do not concern Holdfast are dropped.
 
@@ -421,19 +423,12 @@ def _escape_password(url: str) -> str:
 
 
 def normalize_sql_url(url: str) -> str:
-    """Normalize a SQLAlchemy URL: name the driver, make a SQLite path absolute, and escape `@` in the password.
-
-    Raises:
-        ValueError: The URL names an asyncio driver.
-    """
+    """Normalize a SQLAlchemy URL: name a blocking driver, make a SQLite path absolute, and escape `@` in the password."""
     url = _translate_address(url)
     scheme = _scheme(url)
     kind, _, driver = scheme.partition("+")
     if driver in ASYNCIO_DRIVERS:
-        raise ValueError(
-            f"{scheme}:// names an asyncio driver, which Holdfast does not use, even in asyncio programs: "
-            f"{_advise_plain_address(url)}"
-        )
+        scheme, url = kind, f"{kind}://{_strip_scheme(url)}"
     if scheme == "postgresql":  # SQLAlchemy's default driver varies
         url = f"postgresql+{choose_postgres_driver()}://{_strip_scheme(url)}"
     return make_sqlite_address_absolute(url) if kind == "sqlite" else _escape_password(url)

@@ -193,7 +193,7 @@ def test_engine_of_the_application_lends_its_parameters_and_hooks(server, url):
         ("mysql://u:secret@host", "names no database"),
         ("mariadb://u:secret@one,two/shop", "several hosts"),
         ("mysql+mysqldb://u:secret@host/shop", r"write mysql://u:\*\*\*@host/shop"),
-        ("mysql+aiomysql://u:secret@host/shop", "asyncio driver"),
+        ("mysql+aiomysql://u:secret@host", "names no database"),
         ("mysql://u:secret@host/shop?ssl_ca=/no/ca.pem", "ssl_ca=/no/ca.pem"),
     ],
 )
