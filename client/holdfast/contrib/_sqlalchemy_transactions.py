@@ -33,7 +33,7 @@ from holdfast.contrib._statement_watch import NO_WRITE
 from holdfast.fencing.transactions import is_autocommitting, is_in_transaction
 from holdfast.locking.flows import Call
 from holdfast.locking.snapshots import find_caller
-from holdfast.once.transactions import next_position
+from holdfast.runtime.positions import next_position
 from holdfast.stores.sqlite_paths import find_sqlite_file
 
 if TYPE_CHECKING:

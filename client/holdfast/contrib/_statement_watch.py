@@ -20,8 +20,8 @@ import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from holdfast.locking import snapshots
-from holdfast.once.transactions import next_position
 from holdfast.runtime.logs import log
+from holdfast.runtime.positions import next_position
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -24,8 +24,8 @@ from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch
 from holdfast.locking import snapshots
 from holdfast.locking.flows import Acquire, Complete, Mark, Release
-from holdfast.once.transactions import next_position
 from holdfast.runtime.logs import log
+from holdfast.runtime.positions import next_position
 from holdfast.sessions.hold import TransactionUse
 
 if TYPE_CHECKING:

@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import itertools
 import os
 import sys
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -54,9 +53,6 @@ _TRANSACTION_CLASSES: Final = (
 )
 _ASYNC_IN_DJANGO: Final = "it is an `async def` inside Django's atomic(); use a blocking function and holdfast.connect_sync"
 _PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, tuple))
-
-next_position: Final = itertools.count(2).__next__
-"""Return a number that orders an event, such as a statement or the start of a call, after all earlier ones of this process."""
 
 
 class KeepingTransaction(Protocol):
