@@ -19,6 +19,7 @@ Each app has one client in each process, including Celery's forked workers.
 from __future__ import annotations
 
 import functools
+import hashlib
 import inspect
 import math
 import re
@@ -26,7 +27,7 @@ import sys
 import weakref
 from contextvars import ContextVar
 from types import MappingProxyType, MethodType
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NoReturn, cast
 
 from celery import Task
 from celery.app.task import Context
@@ -36,19 +37,22 @@ from celery.utils.time import get_exponential_backoff_interval
 import holdfast
 from holdfast.blocking.flows import LockScope, run_flow
 from holdfast.contrib._celery_attempt import TaskAttempt, TaskFunction, complete_error_args
+from holdfast.contrib._celery_options import warn_of_misnamed_options
 from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
-from holdfast.grant import current_grant, running_grant
+from holdfast.grant import current_grant, hold_of, running_grant
 from holdfast.keys.key_templates import KeyTemplates
-from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
+from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key, keeping
 from holdfast.once.collisions import share_templates, warn_of_shared_template
 from holdfast.options import LockOptions, SkippableOptions
 from holdfast.payments.function import register_outcomes
 from holdfast.runtime.context import call_with_value
+from holdfast.runtime.contexts import CONTEXT_LABEL_BYTES_MAX
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator
 from holdfast.runtime.logs import log
+from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -78,6 +82,11 @@ DOUBLINGS_MAX: Final = 6
 
 ATTEMPTS_HEADER: Final = "holdfast_attempts"
 """The message header that counts how often a task was requeued."""
+
+WAITS_HEADER: Final = "holdfast_waits"
+"""The message header that counts how often a copy of a `OnceTask` has found its original running."""
+WAITS_MAX: Final = 100_000
+"""Limit on the requeues of a copy whose original is running: about a month."""
 
 PENDING_STATE: Final = "PROVIDER_PENDING"
 """The state of a task that has left its pending key to `settle` and `reconcile`. Celery's own `PENDING` means unknown."""
@@ -143,6 +152,16 @@ def client_of(app: Celery) -> holdfast.Client:
     return client
 
 
+def _choose_backoff(requeues: int) -> int:
+    """Return the seconds for which a task that was requeued `requeues` times waits next."""
+    return get_exponential_backoff_interval(
+        factor=RETRY_SECONDS_MIN,
+        retries=min(requeues, DOUBLINGS_MAX),
+        maximum=RETRY_SECONDS_MAX,
+        full_jitter=True,
+    )
+
+
 class _GuardedTask(_Task):
     """The lock options and the requeueing that `LockedTask` and `OnceTask` share."""
 
@@ -158,6 +177,7 @@ class _GuardedTask(_Task):
     """Maximum number of requeues before the task fails."""
 
     abstract = True
+    _has_checked_names: ClassVar[bool]
     _around_call: Callable[..., Any]
     _around_run: Callable[..., Any]
 
@@ -167,9 +187,12 @@ class _GuardedTask(_Task):
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
-        """Reject a function whose body would run after the release."""
+        """Reject a function whose body would run after the release, and warn of misnamed options."""
         super().on_bound(app)
         cls._install_hooks()  # `task_annotations` may have replaced the methods
+        if "_has_checked_names" not in vars(cls):  # Celery may bind a task repeatedly
+            cls._has_checked_names = True
+            warn_of_misnamed_options(cls, OnceTask if issubclass(cls, OnceTask) else LockedTask)
         if is_coroutine_or_generator(cls.run):
             raise TypeError(
                 f"the task {cls.name} is a coroutine or a generator, so its body would run outside the lock; use a plain function"
@@ -240,15 +263,11 @@ class _GuardedTask(_Task):
         attempts = int(self.request.get(ATTEMPTS_HEADER) or 0)
         if attempts >= self.lock_attempts_max:
             raise error
-        seconds = get_exponential_backoff_interval(
-            factor=RETRY_SECONDS_MIN,
-            retries=min(attempts, DOUBLINGS_MAX),
-            maximum=RETRY_SECONDS_MAX,
-            full_jitter=True,
-        )
-        self._publish_again(error, seconds, {ATTEMPTS_HEADER: attempts + 1})
+        self._publish_again(error, _choose_backoff(attempts), {ATTEMPTS_HEADER: attempts + 1})
 
-    def _publish_again(self, error: Exception, seconds: int, counts: dict[str, int]) -> NoReturn:
+    def _publish_again(
+        self, error: Exception, seconds: int, counts: dict[str, int], **options: Any
+    ) -> NoReturn:
         """Requeue the task under the same id. `Task.retry` would count this as one of the task's own retries."""
         request = self.request
         headers = {
@@ -262,6 +281,7 @@ class _GuardedTask(_Task):
             countdown=seconds,
             retries=request.retries,
             headers=headers | counts,
+            **options,
         )
         log.info("task %s goes back to the queue for %d s: %s", request.id, seconds, error)
         try:
@@ -279,17 +299,36 @@ class _LockedCall(LockScope):
 
     keys: tuple[str, ...] = ()
     is_locked = False
+    _keeping_client: holdfast.Client | None = None
+
+    def lock(self, client: holdfast.Client, options: LockOptions) -> None:
+        """Acquire `keys`, and let the transaction in `options`, if any, keep them."""
+        if not options.has_transaction:
+            self.acquire(client, self.keys, options)
+            return
+        block = keeping.KeepingBlock(client, options, is_async=False)
+        hold = self.acquire(client, self.keys, run_flow(block.prepare(self.keys), client))
+        block.begin(hold, self)
+        self._keeping_client = client
+
+    def release_borrowed_keys(self) -> None:
+        """Give up the keys that the call has borrowed from earlier locks of its transaction."""
+        if self._keeping_client is not None:
+            run_flow(keeping.release_lenders(hold_of(self.grant), self), self._keeping_client)
 
 
 class LockedTask(_GuardedTask):
     """The base of a task that runs under a lock. Its attributes are options of `@app.task(base=LockedTask, ...)`.
 
     Other base classes may come before or after it. The lock is acquired before the body, and is released after the `__call__` of
-    every base class has returned.
+    every base class has returned. That is before `on_success`, `after_return` and `task_postrun`, so a task whose session commits
+    there needs `lock_transaction`.
     """
 
     lock_when_held: Literal["retry", "ignore"] = "retry"
     """Whether a task whose key is held is requeued or dropped. Drop it only if any later run does the same work."""
+    lock_transaction: object = None
+    """Keeps the lock until a transaction ends, like a lock's `transaction`: a scoped session, its getter, or True for Django."""
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
@@ -297,7 +336,7 @@ class LockedTask(_GuardedTask):
 
         Raises:
             ImproperlyConfigured: The task has no `lock`, or has a `once` key.
-            TypeError: The task is a coroutine or a generator.
+            TypeError: The task is a coroutine or a generator, or `lock_transaction` is unusable.
             ValueError: A template is invalid.
         """
         super().on_bound(app)
@@ -306,6 +345,9 @@ class LockedTask(_GuardedTask):
         if cls.lock is None:
             raise ImproperlyConfigured(f"the task {cls.name} has no `lock`; set a key template")
         KeyTemplates(cls.run, cls.lock)
+        transaction = cls.lock_transaction
+        if not (transaction is None or isinstance(transaction, bool) or callable(transaction)):
+            keeping.watch_session(transaction, is_async=False)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Run the body under its lock. Outside a worker, raise where a worker would requeue the task."""
@@ -313,7 +355,13 @@ class LockedTask(_GuardedTask):
 
     def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         state = _LockedCall()
-        return state.run(self._call_with_state, state, lambda: call(*args, **kwargs))
+
+        def call_through_base_classes() -> Any:
+            result = call(*args, **kwargs)
+            state.release_borrowed_keys()
+            return result
+
+        return state.run(self._call_with_state, state, call_through_base_classes)
 
     def _around_run(self, run: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         """Acquire the lock if an override of `__call__` has called `run` without `super()`."""
@@ -351,9 +399,12 @@ class LockedTask(_GuardedTask):
             wait=to_seconds(self.lock_wait),
             ttl=to_seconds(self.lock_ttl),
             max_hold=to_seconds(self.lock_max_hold),
+            transaction=type(
+                self
+            ).lock_transaction,  # through `self`, a getter would become a method
         )
         try:
-            state.acquire(client_of(self.app), state.keys, options)
+            state.lock(client_of(self.app), options)
         except _TRANSIENT_ERRORS as error:
             return self._handle_refusal(error, state.keys)
         state.is_locked = True
@@ -525,8 +576,9 @@ class OnceTask(_GuardedTask):
     def _attempt(
         self, client: holdfast.Client, attempt: TaskAttempt, args: _Args, kwargs: _Kwargs
     ) -> Any:
+        label = self._build_label()
         try:
-            with self._once_function.begin_call(args, kwargs, client) as flow:
+            with self._once_function.begin_call(args, kwargs, client, context=label) as flow:
                 result = run_flow(flow, client)
             return self._models.dump_result(result, args, kwargs)
         except Exception as error:
@@ -536,10 +588,33 @@ class OnceTask(_GuardedTask):
             elif error is not attempt.task_error and self._has_message():
                 if isinstance(error, holdfast.Pending):
                     self._follow_pending_key(error)
+                if label is not None and _is_held_under_label(error, label, client):
+                    self._wait_for_original(error)
                 if self._can_requeue(error):
                     # This is safe after the body too: the next delivery finds the key done or in doubt.
                     self._requeue(error)
             raise
+
+    def _build_label(self) -> str | None:
+        """Return the `context` of this delivery's lock, by which a copy of the message recognizes its original."""
+        if not (self._has_message() and self.request.id):
+            return None
+        label = f"celery task {self.request.id}"
+        if label.isprintable() and len(label.encode()) <= CONTEXT_LABEL_BYTES_MAX:
+            return label
+        return f"celery task {hashlib.sha256(ascii(label).encode()).hexdigest()}"
+
+    def _wait_for_original(self, error: Exception) -> NoReturn:
+        """Requeue a copy that the broker has delivered while the original runs, as after a visibility timeout.
+
+        The copy has the original's id, so its failure or expiry would be reported as that of the running task. It cannot be dropped
+        either, because it is the only message left if the original dies.
+        """
+        waits = int(self.request.get(WAITS_HEADER) or 0)
+        if waits >= WAITS_MAX:
+            raise error
+        counts = {WAITS_HEADER: waits + 1, ATTEMPTS_HEADER: 0}
+        self._publish_again(error, _choose_backoff(waits), counts, expires=None)
 
     def _follow_pending_key(self, pending: holdfast.Pending) -> NoReturn:
         """Leave a pending key to `reconcile`. Requeue the task instead if its arguments or Celery workflow would be lost."""
@@ -570,3 +645,17 @@ class OnceTask(_GuardedTask):
                 lambda *_, **__: self._around_run(run, args, kwargs), args, kwargs
             )
         return attempts[-1].run_body_or_recover(lambda: run(*args, **kwargs))
+
+
+def _is_held_under_label(error: Exception, label: str, client: holdfast.Client) -> bool:
+    """Return whether `error` refuses a `once` call because a lock whose `context` is `label` has its key."""
+    if not isinstance(error, holdfast.NotAcquired):
+        return False
+    holders = error.holders
+    if error.code == Code.WAIT_TIMEOUT:  # this refusal lists no holders
+        try:
+            holders = client.read_lock(error.keys[0]).holders
+        except holdfast.HoldfastError as failure:
+            log.info("the holder of %r is unknown: %s", error.keys[0], failure)
+    # The client appends the name of the thread.
+    return any((each.context or "").rpartition(" (")[0] == label for each in holders)

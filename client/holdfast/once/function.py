@@ -193,10 +193,11 @@ class OnceFunction:
         client: CommitClient | None = None,
         *,
         is_settling: bool = False,
+        context: str | None = None,
     ) -> AbstractContextManager[Flow]:
         """Prepare one call, or one `settle`. Return a context manager that yields its step generator and traces it if enabled.
 
-        Invalid arguments and annotations raise here, before the key is locked.
+        Invalid arguments and annotations raise here, before the key is locked. `context` replaces that option for this call.
         """
         arguments = self.bind_arguments(args, kwargs)
         keys, digest = self._render_keys(arguments), self._digest(arguments)
@@ -204,6 +205,8 @@ class OnceFunction:
         options = self._options_for(
             digest, kept, lookup=self._verify == "always", verify=self._verify is True
         )
+        if context is not None:
+            options = replace(options, context=context)
         _ = self.codec
         call = self.call_type(self, keys, options, Call(self.body, args, kwargs), arguments)
         call.client, call.session = client, self.transaction.find_session(arguments)
