@@ -6,6 +6,8 @@ import pytest
 from celery import Task
 from celery.exceptions import Ignore, Retry
 from django.db import transaction
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import scoped_session, sessionmaker
 
@@ -104,6 +106,29 @@ def test_true_keeps_the_lock_for_the_transaction_of_django(payments, locks):
         assert payments.deliver() == "charged"
         assert locks.is_held(KEY)
     assert not locks.is_held(KEY)
+
+
+def test_session_of_flask_is_found_if_the_application_context_comes_first(payments, locks):
+    app = Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
+    db = SQLAlchemy(app)
+
+    class FlaskTask(Task):
+        def __call__(self, *args, **kwargs):
+            with app.app_context():
+                return self.run(*args, **kwargs)
+
+    def body(_task):
+        db.session.execute(text("SELECT 1"))
+        db.session.commit()
+        return locks.is_held(KEY)
+
+    payments.body.side_effect = body
+    payments.define(FlaskTask, LockedTask, lock_transaction=db.session)
+    assert payments.deliver() is True
+    assert locks.decode_last_hold(KEY) == (False, None)
+    with app.app_context():
+        db.engine.dispose()
 
 
 def test_unusable_value_fails_before_any_lock_is_taken(payments):
