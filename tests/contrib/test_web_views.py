@@ -1,4 +1,4 @@
-"""Tests of the "Web views" programs of docs/guide/frameworks.md, on uvicorn with clients that really disconnect."""
+"""Tests of the "Streaming" programs of docs/guide/frameworks.md, on uvicorn with clients that really disconnect."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Site:
     """The guide's web application, running on a real server."""
 
     def __init__(self, address: str, reports: Reports, stack: ExitStack, wait: int = 30) -> None:
-        section = PAGE.read_text().partition("\n## Web views:")[2].partition("\n## ")[0]
+        section = PAGE.read_text().partition("\n## Streaming:")[2].partition("\n## ")[0]
         source = "".join(re.findall(r"^```python\n(.*?)^```$", section, re.MULTILINE | re.DOTALL))
         source = source.replace("wait=30", f"wait={wait}")
         self.page: dict[str, Any] = {"__name__": "page", "ADDRESS": address, "reports": reports}

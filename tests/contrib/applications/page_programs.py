@@ -1,0 +1,61 @@
+"""Reads the programs of the guide's pages, changes them for a control, and runs them."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    import pytest
+
+GUIDE: Final = Path(__file__).parents[3] / "docs" / "guide"
+
+Edit = tuple[str, str]
+"""A text of a program, and its replacement."""
+
+
+def read_blocks(page: str) -> list[str]:
+    return re.findall(
+        r"^```python\n(.*?)^```$", (GUIDE / page).read_text(), re.MULTILINE | re.DOTALL
+    )
+
+
+def apply_edits(source: str, *edits: Edit) -> str:
+    for old, new in edits:
+        assert old in source, f"the page no longer has {old!r}"
+        source = source.replace(old, new)
+    return source
+
+
+def import_program(source: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    """Run `source` as a module that is importable until the test ends."""
+    module = ModuleType("page")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    exec(compile(source, "page", "exec", dont_inherit=True), vars(module))  # noqa: S102 - our own page
+    return module
+
+
+def run_tests_of_page(page: str, folder: Path, longer_wait: Edit, **environment: str) -> str:
+    """Write each block that begins with a file name into `folder`, run pytest there, and return its output.
+
+    The only change, `longer_wait`, keeps a busy machine from refusing a request.
+    """
+    for block in read_blocks(page):
+        if name := re.match(r"# (\w+\.py)\n", block):
+            (folder / name[1]).write_text(block.replace(*longer_wait))
+    ended = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q"],
+        cwd=folder,
+        env=os.environ | environment | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    return ended.stdout

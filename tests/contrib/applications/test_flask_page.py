@@ -1,0 +1,159 @@
+"""Tests that the application of docs/guide/flask.md loses no update, and that it loses one without each of its remedies."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from sqlalchemy import text
+from werkzeug.security import generate_password_hash
+
+from kit.mysql import to_sqlalchemy_url
+
+from .deposit_races import AMOUNTS, TOTAL, DepositRace
+from .page_programs import Edit, apply_edits, import_program, read_blocks, run_tests_of_page
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    import holdfast
+
+# Flask-Login 0.6.3 calls it.
+pytestmark = pytest.mark.filterwarnings("ignore:datetime.datetime.utcnow:DeprecationWarning")
+
+PAGE = "flask.md"
+KEY = "users/1"
+PROGRAM, _ = read_blocks(PAGE)
+LOGIN = {"name": "ann", "password": "secret"}
+
+PATIENT = ("LOCK_WAIT_SECONDS=5", "LOCK_WAIT_SECONDS=50")
+IMPATIENT = ("LOCK_WAIT_SECONDS=50", "LOCK_WAIT_SECONDS=0")
+NO_TRANSACTION = (", transaction=db.session", "")
+NO_REFRESH = ("db.session.refresh(current_user)", "pass")
+SECOND_QUERY = ("db.session.refresh(current_user)", "db.first_or_404(db.select(User))")
+DEFAULT_ISOLATION = ('{"isolation_level": ISOLATION}', "{}")
+COMMIT_IN_HOOK = (
+    ("db.session.commit()  # also", "# also"),
+    (
+        "db = SQLAlchemy(app)",
+        "db = SQLAlchemy(app); app.teardown_request(lambda _: db.session.commit())",
+    ),
+)
+
+
+class Site:
+    """The page's application, with one user who has signed in through its view."""
+
+    def __init__(self, page: Any) -> None:
+        self.app = page.app
+        with self.app.app_context():
+            self.engine = page.db.engine
+            cheap_hash = generate_password_hash(LOGIN["password"], "pbkdf2:sha256:1")
+            page.db.session.add(page.User(id=1, name=LOGIN["name"], password_hash=cheap_hash))
+            page.db.session.commit()
+        browser = self.app.test_client()
+        assert browser.post("/login", data=LOGIN).status_code == 204
+        self._cookie = browser.get_cookie("session").value
+
+    def deposit(self, amount: object) -> Any:
+        browser = self.app.test_client()
+        browser.set_cookie("session", self._cookie)
+        return browser.post("/deposits", json={"amount": amount})
+
+    def read_balance(self) -> int:
+        with self.engine.connect() as connection:
+            return connection.scalar(text("SELECT balance FROM users"))
+
+    def race(self, observer: holdfast.Client) -> int:
+        """Run two deposits that both succeed, and return the balance."""
+        race = DepositRace(observer, KEY)
+        race.watch(self.engine)
+        assert [each.status_code for each in race.run(self.deposit)] == [200, 200]
+        return self.read_balance()
+
+
+@pytest.fixture
+def start(locks, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Site]]:
+    def start_site(url: str, *edits: Edit, store: str = "") -> Site:
+        monkeypatch.setenv("SECRET_KEY", "test")
+        monkeypatch.setenv("DATABASE_URL", url)
+        monkeypatch.setenv("HOLDFAST_ADDRESS", store or locks.address)
+        page = import_program(apply_edits(PROGRAM, PATIENT, *edits), monkeypatch)
+        stack.enter_context(page.hf)
+        site = Site(page)
+        stack.callback(site.engine.dispose)
+        return site
+
+    with ExitStack() as stack:
+        yield start_site
+
+
+@pytest.fixture
+def sqlite_url(tmp_path: Path) -> str:
+    return f"sqlite:///{tmp_path}/bank.db"
+
+
+@pytest.mark.parametrize("edits", [(), COMMIT_IN_HOOK], ids=["unchanged", "hook_commits"])
+def test_racing_deposits_both_count(sqlalchemy_url: str, start, observer, edits) -> None:
+    assert start(sqlalchemy_url, *edits).race(observer) == TOTAL
+    assert not observer.is_locked(KEY)
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [NO_TRANSACTION, NO_REFRESH, SECOND_QUERY],
+    ids=["no_transaction", "no_refresh", "second_query"],
+)
+def test_control_without_a_remedy_loses_a_deposit(
+    sqlalchemy_url: str, start, observer, edit
+) -> None:
+    assert start(sqlalchemy_url, edit).race(observer) in AMOUNTS
+
+
+def test_control_at_repeatable_read_loses_a_deposit(mariadb_url: str, start, observer) -> None:
+    assert start(to_sqlalchemy_url(mariadb_url), DEFAULT_ISOLATION).race(observer) in AMOUNTS
+
+
+def test_more_requests_than_connections_all_count(sqlalchemy_url: str, start) -> None:
+    site, requests = start(sqlalchemy_url, store=sqlalchemy_url), 30
+    with ThreadPoolExecutor(requests) as pool:
+        balances = [each.json["balance"] for each in pool.map(site.deposit, [1] * requests)]
+    assert (sorted(balances), site.read_balance()) == (list(range(1, requests + 1)), requests)
+
+
+def test_refused_requests_change_nothing(sqlite_url: str, start, observer) -> None:
+    site = start(sqlite_url, IMPATIENT)
+    with observer.lock(KEY):
+        busy = site.deposit(1)
+    assert (busy.status_code, busy.headers["Retry-After"]) == (409, "1")
+    assert [site.deposit(amount).status_code for amount in (-1, "1", None)] == [400] * 3
+    stranger = site.app.test_client()
+    assert stranger.post("/login", data=LOGIN | {"password": "wrong"}).status_code == 401
+    assert stranger.post("/deposits", json={"amount": 1}).status_code == 401
+    assert site.read_balance() == 0
+
+
+def test_unreachable_store_gets_503(sqlite_url: str, start, unreachable: str) -> None:
+    response = start(sqlite_url, IMPATIENT, store=unreachable).deposit(1)
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "5")
+
+
+def test_view_that_raises_rolls_back_and_releases(sqlite_url: str, start, observer) -> None:
+    change = "current_user.balance += amount"
+    site = start(sqlite_url, (change, f"{change}; db.session.flush(); abort(400)"))
+    assert site.deposit(1).status_code == 400
+    assert (site.read_balance(), observer.is_locked(KEY)) == (0, False)
+
+
+def test_tests_of_the_page_pass_on_a_server(sqlalchemy_url: str, tmp_path: Path) -> None:
+    settings = {"DATABASE_URL": sqlalchemy_url, "HOLDFAST_ADDRESS": sqlalchemy_url}
+    assert "2 passed" in run_tests_of_page(PAGE, tmp_path, PATIENT, SECRET_KEY="test", **settings)  # noqa: S106 - of the test
+
+
+@pytest.mark.slow
+def test_tests_of_the_page_pass_with_the_settings_shown(tmp_path: Path) -> None:
+    settings = {"DATABASE_URL": "sqlite:///test.db", "HOLDFAST_ADDRESS": "memory://"}
+    assert "2 passed" in run_tests_of_page(PAGE, tmp_path, PATIENT, SECRET_KEY="test", **settings)  # noqa: S106 - of the test

@@ -1,0 +1,96 @@
+"""Tests of the program of docs/guide/locks-and-databases.md, and of what the page says about reloading a row."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+import pytest
+from sqlalchemy import MetaData, create_engine, select
+from sqlalchemy.orm import Session
+
+from holdfast.fencing.sql import SqlGuard, fences_table
+from kit.mysql import to_sqlalchemy_url
+
+from .deposit_races import AMOUNTS, TOTAL, DepositRace
+from .page_programs import GUIDE, Edit, apply_edits, import_program, read_blocks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+PAGE = "locks-and-databases.md"
+(PROGRAM,) = read_blocks(PAGE)
+REFRESH = "session.refresh(account)"
+RELOADS = {
+    REFRESH: "{}",
+    "session.get(Account, account_id, populate_existing=True)": "account_id = 1; {}",
+    "select(Account).execution_options(populate_existing=True)": "session.scalar({})",
+    "session.expire_all()": "{}",
+}
+"""The page's ways to reload a row, each with the statement that uses it."""
+STALE_READS = {
+    "no_query": "pass",
+    "get": "account = session.get(Account, 1)",
+    "query": "account = session.scalar(select(Account))",
+    "for_update": "account = session.scalar(select(Account).with_for_update())",
+    "after_a_fence": "guard.raise_floor(session, 'accounts/1', 1); account = session.scalar(select(Account))",
+}
+
+
+@pytest.fixture
+def race(observer, locks, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., int]]:
+    """Yield a function that runs two deposits whose account is loaded before the lock, and returns the balance."""
+
+    def run_race(url: str, *edits: Edit, isolation: str | None = "READ COMMITTED") -> int:
+        page = import_program(apply_edits(PROGRAM, ("wait=5", "wait=50"), *edits), monkeypatch)
+        engine = create_engine(url, isolation_level=isolation)
+        stack.callback(engine.dispose)
+        fences = MetaData()
+        vars(page).update(select=select, guard=SqlGuard(fences_table(fences)))
+        for metadata in (page.Base.metadata, fences):
+            metadata.create_all(engine)
+        with Session(engine) as session, session.begin():
+            session.add(page.Account(id=1))
+
+        def deposit(amount: int) -> None:
+            with locks.client() as hf, Session(engine) as session:
+                page.deposit(hf, session, session.get_one(page.Account, 1), amount)
+
+        deposits = DepositRace(observer, "accounts/1")
+        deposits.watch(engine)
+        deposits.run(deposit)
+        with Session(engine) as session:
+            return session.get_one(page.Account, 1).balance
+
+    with ExitStack() as stack:
+        yield run_race
+
+
+def test_program_prints_the_balance_shown(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+    import_program(apply_edits(PROGRAM, ('"__main__"', "__name__")), monkeypatch)
+    assert capsys.readouterr().out == "10\n"
+
+
+@pytest.mark.parametrize("reload", RELOADS)
+def test_each_reload_of_the_page_makes_both_deposits_count(
+    sqlalchemy_url: str, race, reload: str
+) -> None:
+    assert f"`{reload}`" in (GUIDE / PAGE).read_text()
+    assert race(sqlalchemy_url, (REFRESH, RELOADS[reload].format(reload))) == TOTAL
+
+
+def test_sqlite_needs_no_isolation_level(race, tmp_path) -> None:
+    assert race(f"sqlite:///{tmp_path}/bank.db", isolation=None) == TOTAL
+
+
+@pytest.mark.parametrize("read", STALE_READS)
+def test_control_without_a_reload_loses_a_deposit(sqlalchemy_url: str, race, read: str) -> None:
+    assert race(sqlalchemy_url, (REFRESH, STALE_READS[read])) in AMOUNTS
+
+
+def test_control_without_transaction_loses_a_deposit(sqlalchemy_url: str, race) -> None:
+    assert race(sqlalchemy_url, (", transaction=session", "")) in AMOUNTS
+
+
+def test_control_at_repeatable_read_loses_a_deposit(mariadb_url: str, race) -> None:
+    assert race(to_sqlalchemy_url(mariadb_url), isolation=None) in AMOUNTS
