@@ -58,6 +58,7 @@ from holdfast.runtime.mistakes import (
     guard_unawaited_calls,
     refuse_plain_with,
 )
+from holdfast.runtime.wrong_syntax import RefusesAwait
 from holdfast.sessions.evidence import record_call
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.holds import HoldRegistry, log_nothing_released
@@ -156,7 +157,7 @@ def connect(
 
 
 @guard_unawaited_calls
-class AsyncClient(ClusterCalls):
+class AsyncClient(ClusterCalls, RefusesAwait):
     """An asynchronous lock client, created by `connect`. Any number of tasks and event loops may share it."""
 
     def __init__(
@@ -235,7 +236,7 @@ class AsyncClient(ClusterCalls):
 
         Raises:
             ValueError: A key or an option is invalid, or `keys` is empty.
-            TypeError: An option is unknown, or a key is not a string.
+            TypeError: An option is unknown or has the wrong type, or a key is not a string.
         """
         options = lock_options(keywords) if keywords else DEFAULTS
         if options.transaction is None:
@@ -302,6 +303,7 @@ class AsyncClient(ClusterCalls):
 
         Raises:
             ValueError: An argument is invalid.
+            TypeError: `limit` is not a number, such as the text of an environment variable.
         """
         return self._create_lock(key, {**keywords, "mode": "shared", "limit": limit})
 

@@ -162,6 +162,17 @@ class SharableLock(ActsWhenUsed):
             entry.hold.mark_failed()
         return entry
 
+    if not TYPE_CHECKING:  # a type checker must go on refusing a lock as a decorator
+
+        def __call__(self, *args, **_kwargs):
+            """Refuse to decorate. Any other call returns the lock, for a program that takes whatever is callable for a factory."""
+            if len(args) == 1 and (callable(args[0]) or hasattr(type(args[0]), "__get__")):
+                raise TypeError(
+                    "a lock is not a decorator: write `@client.locked(key)`, which takes the same options. "
+                    "For a shared lock add mode='shared', and for a semaphore also limit="
+                )
+            return self
+
     def __repr__(self) -> str:
         # Keys may be personal data: they are left out.
         state = ", ".join(repr(each.hold.grant) for each in list(self._entries)) or "idle"

@@ -72,7 +72,7 @@ class LockKeywords(HoldKeywords, total=False):
 
 @hashable_dataclass
 class LockOptions:
-    """The validated options of one lock. An invalid value raises `ValueError`.
+    """The validated options of one lock. An invalid value raises `ValueError` or `TypeError`.
 
     Every duration is a number of seconds or a `timedelta`.
 
@@ -246,7 +246,7 @@ def lock_options(
 ) -> LockOptions:
     """Build validated lock options from keywords, wrapping each callback with `run`.
 
-    Raises `ValueError` for an invalid value, and `TypeError` for an unknown option.
+    Raises `ValueError` for an invalid value, and `TypeError` for an unknown option or a wrong type.
     """
     if not keywords:
         return DEFAULTS
@@ -361,7 +361,11 @@ def _check_mode(mode: Mode, limit: int | None) -> None:
         return
     if mode != "shared":
         raise ValueError("limit requires mode='shared'; an exclusive lock has only one holder")
-    if isinstance(limit, bool) or not (1 <= limit <= wire.LIMIT_MAX):
+    try:
+        is_in_range = 1 <= limit <= wire.LIMIT_MAX
+    except TypeError:
+        raise TypeError(f"limit must be a whole number, not {limit!r}: write int(limit)") from None
+    if isinstance(limit, bool) or not is_in_range:
         raise ValueError(f"limit must be between 1 and {wire.LIMIT_MAX}, not {limit!r}")
 
 
@@ -370,6 +374,8 @@ def _check_on_unclean_option(on_unclean: OnUnclean, delay: float | None) -> None
         raise ValueError(f"on_unclean must be 'grant', 'delay' or 'refuse', not {on_unclean!r}")
     if (delay is not None) != (on_unclean == "delay"):
         raise ValueError("delay and on_unclean='delay' must be set together")
+    if delay is not None and not hasattr(delay, "__float__"):
+        raise TypeError(f"delay must be a number of seconds, not {delay!r}: write float(delay)")
     if delay is not None and not (1 <= delay * MS_PER_SECOND <= wire.DELAY_MS_MAX):
         raise ValueError(
             f"delay must be 0.001 to {wire.DELAY_MS_MAX // 1000} seconds, not {delay!r}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections import UserString
 from dataclasses import fields
 from typing import Any
 
@@ -49,6 +50,30 @@ def test_redis_py_option_error_names_equivalent_option(option: str, instead: str
         pytest.raises(TypeError, match=rf"no option '{option}'.*\. Write {instead}"),
     ):
         client.lock("k", **{option: 3})  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"mode": "shared", "limit": "2"}, r"limit must be .* not '2': write int\(limit\)"),
+        ({"context": 17}, r"context must be text, not int: write str\(context\)"),
+        ({"context": b"x"}, r"context must be text, not bytes: write context.decode\(\)"),
+        ({"on_unclean": "delay", "delay": "2"}, r"delay must be .* write float\(delay\)"),
+    ],
+)
+def test_option_of_a_wrong_type_raises_type_error_with_the_remedy(
+    options: Any, message: str
+) -> None:
+    with holdfast.connect_sync("memory://") as client:
+        for call in (client.lock, client.locked):
+            with pytest.raises(TypeError, match=message):
+                call("k", **options)
+
+
+def test_semaphore_without_a_limit_and_context_that_acts_like_text_are_accepted() -> None:
+    options: Any = {"limit": None, "context": UserString("nightly")}
+    with holdfast.connect_sync("memory://") as client, client.semaphore("k", **options):
+        assert client.is_locked("k")
 
 
 def test_none_as_address_and_plain_with_on_async_client_each_raise_type_error() -> None:

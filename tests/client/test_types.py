@@ -135,6 +135,14 @@ async def misuses() -> None:
         pass
     async with hf.shared("k") as shared:
         await shared.complete("x", retain=60)  # 7: one of several cannot say that the work is done
+    async with blocking.lock("k"):  # 8: the blocking lock is entered with `with`
+        pass
+    async with blocking:           # 9: and so is its client
+        pass
+    await holdfast.connect("memory://")  # 10: a client is not awaited
+    blocking.lock("k")(plain)      # 11: a lock is no decorator
+    hf.semaphore("k", "2")         # 12: a limit is a number
+    hf.lock("k", context=17)       # 13: a context is text
 """
 
 

@@ -72,7 +72,13 @@ class TaskAndThreadNames:
 
 
 def check_context_label(note: str | None) -> str | None:
-    """Return the user's `context` label, or raise `ValueError` if it is too long."""
-    if note is not None and len(note.encode(errors="surrogatepass")) > CONTEXT_LABEL_BYTES_MAX:
+    """Return the user's `context` label, or raise `TypeError` if it is not text, and `ValueError` if it is too long."""
+    if note is None:
+        return None
+    given: object = note
+    if not hasattr(given, "encode"):  # not `isinstance`, which would refuse a lazy string
+        remedy = "context.decode()" if isinstance(given, bytes | bytearray) else "str(context)"
+        raise TypeError(f"context must be text, not {type(note).__name__}: write {remedy}")
+    if len(note.encode(errors="surrogatepass")) > CONTEXT_LABEL_BYTES_MAX:
         raise ValueError(f"context is too long; use at most {CONTEXT_LABEL_BYTES_MAX} bytes")
     return note

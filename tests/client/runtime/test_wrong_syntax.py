@@ -1,0 +1,89 @@
+"""Tests that a client or lock in the wrong kind of statement names the remedy, and that programs still recognize what it is."""
+
+import inspect
+import pickle
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack
+from unittest.mock import create_autospec
+
+import pytest
+
+import holdfast
+
+BLOCKING = {
+    "client": lambda hf: hf,
+    "lock": lambda hf: hf.lock("k"),
+    "shared": lambda hf: hf.shared("k"),
+    "semaphore": lambda hf: hf.semaphore("k", 2),
+    "campaign": lambda hf: hf.election("k").campaign(),
+    "watch": lambda hf: hf.watch(),
+}
+LOCKS = ("lock", "shared", "semaphore")
+
+
+@pytest.fixture
+def hf(holdfast_cluster):
+    return holdfast_cluster.connect_sync()
+
+
+@pytest.fixture(params=[holdfast.connect, holdfast.connect_sync])
+async def either(request):
+    client = request.param("memory://")
+    yield client
+    if request.param is holdfast.connect:
+        await client.aclose()
+    else:
+        client.close()
+
+
+@pytest.mark.parametrize("kind", BLOCKING)
+async def test_async_with_on_a_blocking_object_names_both_remedies(hf, kind):
+    with pytest.raises(TypeError, match=r"is blocking: write `with`, or .* holdfast.connect for"):
+        async with BLOCKING[kind](hf):
+            pytest.fail("entered")
+    assert not hf.is_locked("k")
+
+
+@pytest.mark.parametrize("kind", BLOCKING)
+def test_blocking_object_passes_only_for_a_blocking_context_manager(hf, kind):
+    made = BLOCKING[kind](hf)
+    assert isinstance(made, AbstractContextManager)
+    assert not isinstance(made, AbstractAsyncContextManager)
+    assert not hasattr(made, "__aenter__")
+    assert not hasattr(made, "__aexit__")
+    for subject in (made, type(made)):
+        assert [name for name in dir(subject) if not hasattr(subject, name)] == []
+    with ExitStack() as stack:
+        assert stack.enter_context(made) is not None
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+@pytest.mark.parametrize("decorated", [print, dict, classmethod(print)])
+async def test_lock_as_a_decorator_names_locked(either, kind, decorated):
+    with pytest.raises(TypeError, match=r"not a decorator: write `@client.locked\(key\)`"):
+        BLOCKING[kind](either)(decorated)
+
+
+@pytest.mark.parametrize("arguments", [(), ("a request",)])
+def test_program_that_accepts_a_lock_or_its_factory_gets_the_lock(hf, arguments):
+    given = hf.lock("k")
+    with given(*arguments) if callable(given) else given as grant:
+        assert grant.key == "k"
+
+
+async def test_decorator_as_a_context_manager_names_lock(either):
+    with pytest.raises(TypeError, match=r"`with client.lock\(key\)"), either.locked("k"):
+        pytest.fail("entered")
+    with pytest.raises(TypeError, match=r"`async with client.lock\(key\)"):
+        async with either.locked("k"):
+            pytest.fail("entered")
+
+
+async def test_awaited_client_names_the_remedy(either):
+    with pytest.raises(TypeError, match=r"remove `await`.*async with holdfast.connect"):
+        await either
+
+
+async def test_client_and_its_mock_are_not_taken_for_awaitables(either):
+    assert not inspect.isawaitable(either)
+    assert not inspect.isawaitable(create_autospec(type(either), instance=True))
+    assert pickle.loads(pickle.dumps(type(either))) is type(either)  # noqa: S301 - our own bytes
