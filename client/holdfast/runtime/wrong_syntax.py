@@ -13,11 +13,15 @@ of the two `with` statements are also hidden from `hasattr` and `dir` of an inst
 from __future__ import annotations
 
 import sys
-from abc import ABCMeta
-from typing import TYPE_CHECKING, Final, Literal, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Final, Literal, NoReturn, Protocol, TypeVar
 
 if TYPE_CHECKING:
+    from abc import ABCMeta as _ProtocolType
     from collections.abc import Callable
+else:
+    _ProtocolType = type(
+        Protocol
+    )  # so that a subclass of a client may also inherit a protocol or `ABC`
 
 C = TypeVar("C", bound=type)
 
@@ -71,7 +75,7 @@ def refuse_async_with(what: str) -> Callable[[C], C]:
     )
 
 
-class _HidesAwait(ABCMeta):
+class _HidesAwait(_ProtocolType):
     """Leaves `RefusesAwait` out of `__mro__`, which `inspect.isawaitable` searches. `await` does not read that attribute."""
 
     if not TYPE_CHECKING:

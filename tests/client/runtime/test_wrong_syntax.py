@@ -3,6 +3,7 @@
 import inspect
 import pickle
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack
+from typing import Protocol
 from unittest.mock import create_autospec
 
 import pytest
@@ -87,3 +88,16 @@ async def test_client_and_its_mock_are_not_taken_for_awaitables(either):
     assert not inspect.isawaitable(either)
     assert not inspect.isawaitable(create_autospec(type(either), instance=True))
     assert pickle.loads(pickle.dumps(type(either))) is type(either)  # noqa: S301 - our own bytes
+
+
+@pytest.mark.parametrize("client_class", [holdfast.Client, holdfast.AsyncClient])
+def test_subclass_of_a_client_may_also_inherit_a_protocol(client_class):
+    class Locking(Protocol):
+        def acquire_lock(self, key): ...
+
+    class Double(client_class, Locking):
+        def __init__(self):
+            pass
+
+    assert isinstance(Double(), client_class)
+    assert not inspect.isawaitable(Double())
