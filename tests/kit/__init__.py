@@ -8,6 +8,7 @@
 * `postgres`, `redis`: server fixtures, and a PostgreSQL standby.
 * `pgbouncer`, `rabbitmq`, `web_servers`: other servers. Their tests use the `external_programs` fixture.
 * `providers`, `stripe_provider`: fake providers for `once` and `payment`, and a server around the mock of Stripe.
+* `django_projects`: writes the settings of a Django project, and runs its programs in a subprocess.
 * `releases`: the source of earlier releases.
 * `proxy`: a TCP proxy that loses replies and cuts connections.
 * `forking`, `mounts`: run test programs that fork, or that see a bind-mounted file.

@@ -6,23 +6,56 @@ project's modules:
     time 0  the test runner imports `payments.py`, which decorates its handlers
     time 1  it creates the test database, and writes that name into the connection's settings
     time 2  a test calls a handler, which must not reach the development database
+    time 3  the runner drops the test database, which PostgreSQL refuses while the client is connected to it
+
+PostgreSQL also refuses to copy that database, as `--parallel` does. Django sends no signal before either step, but it runs both
+on a new connection with the alias `NO_DB_ALIAS`. An execute wrapper on that connection closes the clients of a test database just
+before the statement that drops or copies it.
+
+A copy of a store looks like a restored backup, and would grant no lock for one lease. Nobody holds a lock in a copy for a worker of
+the test run, so the wrapper ends that pause.
 """
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.base.base import NO_DB_ALIAS
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
+from django.db.backends.signals import connection_created
 
 from holdfast.blocking.client import Client, connect_sync
 from holdfast.contrib._django_address import build_address
 from holdfast.settings import Settings
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.runtime.contexts import ThreadHolderIdentity
+
+_DROP: Final = re.compile(r"""DROP DATABASE (?:IF EXISTS )?["`](?P<name>[^"`]+)["`]""")
+_COPY: Final = re.compile(r'CREATE DATABASE "(?P<copy>(?P<name>[^"]+)_\d+)" .*TEMPLATE "(?P=name)"')
+"""The statement that copies the test database for one worker of a parallel run."""
+
+
+class _StoreClient:
+    """The client of one store, and the settings for which it was made."""
+
+    def __init__(self, address: Any, options: dict[str, Any]) -> None:
+        self.address = address
+        self.options = options
+        self.test_database = _find_test_database()
+        self.client = connect_sync(address, **options)
+
+    def disconnect(self) -> None:
+        """Close the client, and replace it with one that connects at its first call."""
+        old, self.client = self.client, connect_sync(self.address, **self.options)
+        old.close()
 
 
 class ProjectClient(Client):
@@ -32,17 +65,18 @@ class ProjectClient(Client):
         self._is_closed = self._is_child = False
         self.stand_in: Client | None = None
         """The simulated client that takes all calls during `check_handler`."""
-        self._clients: list[tuple[object, Client]] = []
+        self._clients: list[_StoreClient] = []
+        connection_created.connect(self._watch_test_runner)
 
     def _choose_client(self) -> Client:
         if self.stand_in is not None:
             return self.stand_in
-        wanted = address, options = read_store_settings()
+        address, options = read_store_settings()
         while True:  # if two threads add a client, both then find the first
-            for source, client in self._clients:
-                if source == wanted:
-                    return client
-            self._clients.append((wanted, connect_sync(address, **options)))
+            for each in self._clients:
+                if (each.address, each.options) == (address, options):
+                    return each.client
+            self._clients.append(_StoreClient(address, options))
 
     @property
     def _settings(self) -> Settings:  # type: ignore[override]  # nothing assigns it
@@ -63,8 +97,28 @@ class ProjectClient(Client):
     def close(self) -> None:
         """Release all locks and close all connections. The next call connects again."""
         clients, self._clients = self._clients, []
-        for _, client in clients:
-            client.close()
+        for each in clients:
+            each.client.close()
+
+    def _watch_test_runner(self, connection: Any, **_: object) -> None:
+        """Add the execute wrapper to a new connection of Django, if that connection may drop or copy a client's test database."""
+        if connection.alias == NO_DB_ALIAS and any(each.test_database for each in self._clients):
+            connection.execute_wrappers.append(self._run_statement_of_runner)
+
+    def _run_statement_of_runner(
+        self, execute: Callable[..., object], statement: object, *arguments: object
+    ) -> object:
+        """Run a statement. If it drops or copies a test database, first disconnect the clients of that database."""
+        found = _DROP.match(str(statement)) or _COPY.match(str(statement))
+        if found is None:
+            return execute(statement, *arguments)
+        affected = [each for each in self._clients if each.test_database == found["name"]]
+        for each in affected:
+            each.disconnect()
+        result = execute(statement, *arguments)
+        if affected and found.re is _COPY:
+            _end_pause_of_copy(found["copy"])
+        return result
 
     def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         """Leave the client open, because other requests hold their locks through it."""
@@ -84,3 +138,23 @@ def read_store_settings() -> tuple[Any, dict[str, Any]]:
     address = getattr(settings, "HOLDFAST_ADDRESS", None)
     options = dict(getattr(settings, "HOLDFAST_OPTIONS", {}))
     return address or build_address(connections[DEFAULT_DB_ALIAS]), options
+
+
+def _find_test_database() -> str | None:
+    """Return the name of the default database, if it has the current store and is named as Django names a test database."""
+    if getattr(settings, "HOLDFAST_ADDRESS", None):
+        return None
+    database = connections[DEFAULT_DB_ALIAS].settings_dict
+    name, chosen_name = str(database["NAME"]), database.get("TEST", {}).get("NAME")
+    is_for_tests = name == chosen_name if chosen_name else name.startswith(TEST_DATABASE_PREFIX)
+    return name if is_for_tests else None
+
+
+def _end_pause_of_copy(name: str) -> None:
+    """Let the store in the database `name`, a new copy of the test database, grant locks at once."""
+    copy = connections[DEFAULT_DB_ALIAS].copy()
+    copy.settings_dict["NAME"] = name
+    with connect_sync(build_address(copy)) as client:
+        client.end_verification(
+            reason="a copy of the test database", operator="Django's test runner"
+        )
