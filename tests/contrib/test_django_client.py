@@ -26,8 +26,11 @@ from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql.connections.mysql_options import ConnectionFactory
 from holdfast.testing import check_handler
 from kit.payments import PAID, Shop
+from kit.pgbouncer import PgBouncer
 
 CA = "ca.pem"
+DATABASE_OWNER = "pg_database_owner"
+"""A role that every PostgreSQL has, and that may create tables."""
 EMPTY = dict.fromkeys(("NAME", "USER", "PASSWORD", "HOST", "PORT"), "") | {"OPTIONS": {}}
 
 
@@ -304,6 +307,31 @@ def test_store_is_in_the_mariadb_database_wherever_the_settings_name_it(mariadb_
                 assert other.is_locked("a")
 
 
+def test_assume_role_behind_a_pooler_is_refused_with_a_remedy_that_works(
+    postgres_server, postgres_url, external_programs
+):
+    engine = create_engine(postgres_url, isolation_level="AUTOCOMMIT")
+    with PgBouncer(postgres_server) as bouncer, engine.connect() as direct:
+        database = to_settings(bouncer.redirect(postgres_url))
+        address = address_of("postgresql", **database, OPTIONS={"assume_role": "owner"})
+        with (
+            holdfast.connect_sync(address) as hf,
+            pytest.raises(holdfast.Unsuitable, match=r"assume_role.*ALTER ROLE <user> SET role"),
+        ):
+            hf.acquire_lock("a", wait=50)
+        direct.execute(
+            text(
+                f"ALTER ROLE CURRENT_USER IN DATABASE {database['NAME']} SET role = {DATABASE_OWNER}"
+            )
+        )
+        with holdfast.connect_sync(address_of("postgresql", **database)) as hf, hf.lock("a"):
+            owners = text(
+                "SELECT DISTINCT tableowner FROM pg_tables WHERE tablename LIKE 'holdfast%'"
+            )
+            assert direct.scalars(owners).all() == [DATABASE_OWNER]
+    engine.dispose()
+
+
 TESTS = """
 from django.db import connection
 from django.test import TestCase
@@ -314,7 +342,6 @@ ship = hf.once("orders/{order}")(lambda order: order)
 
 class Shipping(TestCase):
     def test_store_is_the_test_database(self):
-        self.addCleanup(hf.close)
         self.assertEqual(ship(1), 1)
         with connection.cursor() as cursor:
             cursor.execute("SELECT DISTINCT tableowner FROM pg_tables WHERE tablename LIKE 'holdfast%'")

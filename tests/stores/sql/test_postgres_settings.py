@@ -9,6 +9,7 @@ from sqlalchemy import make_url
 import holdfast
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.connections.poolers import explain_refused_parameter
 from kit.pgbouncer import PgBouncer
 
 TEXT = "\\x4142 \\ ' é 支付"
@@ -53,6 +54,56 @@ def test_idle_timeout_is_the_shorter_one_also_behind_a_pooler(
             )
             database.close()
             assert shown == expected
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_startup_parameter_that_a_pooler_refuses_is_no_outage(
+    postgres_server, postgres_url, external_programs, driver, monkeypatch
+):
+    direct = postgres_url.replace("+psycopg", f"+{driver}")
+    timeout = "?options=-c%20statement_timeout%3D9s"
+    refusal = r"startup parameter: (options|geqo).*ALTER ROLE <user> SET <name>"
+    with PgBouncer(postgres_server) as bouncer:
+        pooled = bouncer.redirect(direct)
+        for accepted in (direct + timeout, f"{pooled}?application_name=shop"):
+            with holdfast.connect_sync(accepted) as hf, hf.lock("a"):
+                assert hf.is_locked("a")
+        with (
+            holdfast.connect_sync(pooled + timeout) as hf,
+            pytest.raises(holdfast.Unsuitable, match=refusal),
+        ):
+            hf.acquire_lock("a", wait=50)
+        monkeypatch.setenv("PGGEQO", "off")
+        with holdfast.connect_sync(pooled) as hf, pytest.raises(holdfast.Unsuitable, match=refusal):
+            hf.is_locked("a")
+        monkeypatch.undo()
+
+
+@pytest.mark.parametrize(
+    ("cause", "is_refusal"),
+    [
+        ("unsupported startup parameter in options: search_path", True),
+        ("unsupported options startup parameter: only '-c config=val' is allowed", True),
+        ("no more connections allowed (max_client_conn)", False),
+    ],
+)
+def test_refusals_of_newer_poolers_are_told_from_their_outages(cause, is_refusal):
+    error = psycopg.OperationalError(f"connection failed: FATAL:  {cause}")
+    explanation = explain_refused_parameter(error, make_url("postgresql://db/shop"))
+    assert (explanation is not None) == is_refusal
+
+
+def test_user_that_a_pooler_does_not_know_is_refused_without_retries(
+    postgres_server, postgres_url, external_programs
+):
+    with PgBouncer(postgres_server) as bouncer:
+        stranger = make_url(bouncer.redirect(postgres_url)).set(username="stranger")
+        with (
+            holdfast.connect_sync(stranger) as hf,
+            pytest.raises(holdfast.Unreachable, match="authentication failed") as raised,
+        ):
+            hf.acquire_lock("a")
+    assert "before the timeout" not in str(raised.value)
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])

@@ -447,6 +447,9 @@ class Database:
                     f"the address {self._shown} is invalid: {describe_driver_error(error)}; its options are schema, direct, "
                     "fence_floor, max_connections and libpq's connection parameters",
                 ) from error
+            if refusal := poolers.explain_refused_parameter(error, self.engine.url):
+                message = f"{self._shown} cannot be used: {refusal}"
+                raise self._build_lasting_error(message) from error
             reason = engines.diagnose_open_failure(self.engine.url)
             raise NotSent(
                 f"{self._shown} cannot be reached: {reason or describe_driver_error(error)}",

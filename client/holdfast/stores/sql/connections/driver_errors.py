@@ -39,6 +39,10 @@ _CONFIGURATION_ERRORS: Final = (
     "definition of service",
     "channel binding required",
     "does not support SSL",
+    "no such database",  # this and the next three are PgBouncer's
+    "SASL authentication failed",
+    '"trust" authentication failed',
+    "SSL required",
     "certificate",
     "Access denied",
     "Unknown database",

@@ -10,6 +10,7 @@ with that of the last check of the tables. If they differ, it fails, and the sta
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,7 +22,7 @@ from holdfast.stores.sql.connections.engines import PLACE
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from sqlalchemy import Connection, Engine
+    from sqlalchemy import URL, Connection, Engine
     from sqlalchemy.exc import DBAPIError
     from sqlalchemy.pool import ConnectionPoolEntry
 
@@ -46,6 +47,7 @@ _OTHER_SERVER: Final = (
 _REQUIRE_PLACE: Final = (
     f"CAST(CASE WHEN {_STARTED} <> :a_place THEN '{_OTHER_SERVER}' END AS integer)"
 )
+_REFUSED_PARAMETER: Final = re.compile(r"unsupported (options )?startup parameter", re.IGNORECASE)
 _SET_READ_COMMITTED: Final = "set_config('default_transaction_isolation', 'read committed', false)"
 _IS_READ_COMMITTED: Final = "current_setting('default_transaction_isolation') = 'read committed'"
 # A session's own value hides the configured one. Setting null restores and returns that.
@@ -132,6 +134,24 @@ def can_omit_begin(connection: Connection) -> bool:
 def has_met_other_server(error: DBAPIError) -> bool:
     """Return whether a transaction has failed because the pooler no longer leads to the server whose tables were checked."""
     return _OTHER_SERVER in driver_errors.describe_driver_error(error)
+
+
+def explain_refused_parameter(error: Exception, url: URL) -> str | None:
+    """Return the cause and the remedy if a pooler has refused a startup parameter of a connection to `url`, or else None."""
+    cause = driver_errors.describe_driver_error(error)
+    if not _REFUSED_PARAMETER.search(cause):
+        return None
+    if "role=" in str(url.query.get("options", "")):
+        remedy = (
+            "Remove the role from `options`, or `assume_role` from Django's OPTIONS, and make it the user's default with "
+            "ALTER ROLE <user> SET role = <role>"
+        )
+    else:
+        remedy = (
+            "Remove it from the connection's settings or from PGOPTIONS, and make a setting the user's default with "
+            "ALTER ROLE <user> SET <name> = <value>"
+        )
+    return f"its pooler refuses a startup parameter ({cause}). {remedy}. Or give Holdfast the address of the server itself"
 
 
 def is_pooled(connection: Connection) -> bool:
