@@ -1,0 +1,127 @@
+"""Tests that run the code of docs/guide/django.md in a project made by `startproject`. `django_requests.py` sends the requests."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from pathlib import Path
+
+import pytest
+from django.core.management import call_command
+from django.test import override_settings
+
+from kit.django_projects import append_to_files, build_database_settings, run_python
+
+PAGE = Path(__file__).parents[3] / "docs" / "guide" / "django.md"
+REQUESTS = Path(__file__).with_name("django_requests.py")
+SETTINGS = "mysite.settings"
+PROJECT = {
+    "bank/__init__.py": "",
+    "mysite/settings.py": """
+INSTALLED_APPS += ["bank"]
+ALLOWED_HOSTS = ["testserver"]
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+MIGRATION_MODULES = dict.fromkeys(["admin", "auth", "contenttypes", "sessions"])  # this is faster
+""",
+    "mysite/urls.py": """
+from django.urls import include
+from bank import api, views
+urlpatterns += [
+    path("", include("bank.urls")),
+    path("rename/<pk>/", views.RenameAccount.as_view()),
+    path("api/<pk>/", api.AccountDetail.as_view()),
+]
+""",
+}
+"""What the page leaves to the reader."""
+
+LOAD_BEFORE_THE_LOCK = {
+    "    account.refresh_from_db()": "    pass",
+    "obj.account.refresh_from_db()": "pass",
+    "def post(self, request, *args, **kwargs)": "def form_valid(self, form)",
+    "super().post(request, *args, **kwargs)": "super().form_valid(form)",
+    "def update(self, request, *args, **kwargs)": "def perform_update(self, serializer)",
+    "super().update(request, *args, **kwargs)": "super().perform_update(serializer)",
+    "return super().get_object(request, object_id, from_field)": "return account",
+}
+RELEASE_BEFORE_THE_COMMIT = {", transaction=True": ""}
+
+
+def read_files(changes=None):
+    """Return the page's code by the file that each block names in its first line, after the replacements in `changes`."""
+    text = PAGE.read_text()
+    for old, new in (changes or {}).items():
+        assert text.count(old) == 1, old
+        text = text.replace(old, new)
+    files = {}
+    for block in re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
+        name = re.match(r"# (\S+\.py)", block)[1]
+        files[name] = files.get(name, "") + block
+    return files
+
+
+def create_project(folder, address=None, changes=None):
+    """Create the page's project on the database at `address`, or on the SQLite file that `startproject` chooses."""
+    call_command("startproject", "mysite", str(folder))
+    append_to_files(folder, PROJECT)
+    append_to_files(folder, read_files(changes))
+    if address is not None:
+        append_to_files(folder, {"mysite/settings.py": build_database_settings(address)})
+
+
+def send_requests(project, kind):
+    output = run_python(project, REQUESTS, kind, settings=SETTINGS)
+    return json.JSONDecoder().raw_decode(output)[0]
+
+
+@pytest.fixture(
+    params=[
+        pytest.param("postgres_url", marks=pytest.mark.needs("postgres_server")),
+        pytest.param("mariadb_url", marks=pytest.mark.needs("mariadb_server")),
+    ]
+)
+def address(request):
+    return request.getfixturevalue(request.param)
+
+
+def test_every_recipe_keeps_both_updates_of_overlapping_requests(tmp_path, address):
+    create_project(tmp_path, address)
+    kept = send_requests(tmp_path, "overlap")
+    assert list(kept.values()) == [True] * 20, kept
+
+
+@pytest.mark.parametrize(
+    "mistake", [LOAD_BEFORE_THE_LOCK, RELEASE_BEFORE_THE_COMMIT], ids=["load", "release"]
+)
+def test_every_recipe_loses_an_update_without_its_remedy(tmp_path, address, mistake):
+    create_project(tmp_path, address, mistake)
+    kept = send_requests(tmp_path, "overlap")
+    assert list(kept.values()) == [False] * 20, kept
+
+
+def test_every_recipe_answers_409_for_a_held_lock_and_503_without_a_store(tmp_path, postgres_url):
+    create_project(tmp_path, postgres_url)
+    assert send_requests(tmp_path, "refuse") == {"held": [409] * 5, "down": [503] * 5}
+
+
+def test_tests_of_the_page_pass(tmp_path, address):
+    create_project(tmp_path, address)
+    assert "Ran 2 tests" in run_python(tmp_path, "manage.py", "test", settings=SETTINGS)
+
+
+@pytest.mark.slow
+def test_tests_of_the_page_pass_on_the_sqlite_of_a_new_project(tmp_path):
+    create_project(tmp_path)
+    assert "Ran 2 tests" in run_python(tmp_path, "manage.py", "test", settings=SETTINGS)
+
+
+def test_command_of_the_page_locks_per_tenant(locks):
+    names = {"__name__": "write_report"}
+    exec(read_files()["bank/management/commands/write_report.py"], names)  # noqa: S102 - our own page
+    command = names["Command"]
+    with override_settings(HOLDFAST_ADDRESS=locks.address), locks.client() as client:
+        assert call_command(command(), "a", stdout=io.StringIO()) == "written with fence 1"
+        assert client.acquire_lock("reports/a")
+        assert call_command(command(), "a", stderr=io.StringIO()) is None
+        assert call_command(command(), "b", stdout=io.StringIO()).startswith("written")
