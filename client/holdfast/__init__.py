@@ -11,7 +11,8 @@ library is loaded when a client is made.
 from __future__ import annotations
 
 import contextlib
-import importlib
+import importlib.util
+import sys
 from typing import TYPE_CHECKING
 
 from holdfast import _moved
@@ -227,9 +228,10 @@ _MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for nam
 
 _moved.install_alias_finder()
 # Now, because Python refuses this import once the main thread has ended (runtime/late_threads.py). If that is already the case,
-# only the libraries that need it fail.
-with contextlib.suppress(RuntimeError):
-    importlib.import_module("concurrent.futures.thread")
+# only the libraries that need it fail. eventlet cannot patch the module's mutex later, so its thread pools would deadlock.
+if "eventlet" not in sys.modules and importlib.util.find_spec("eventlet") is None:
+    with contextlib.suppress(RuntimeError):
+        importlib.import_module("concurrent.futures.thread")
 
 
 def __getattr__(name: str) -> object:

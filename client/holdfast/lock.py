@@ -164,9 +164,9 @@ class SharableLock(ActsWhenUsed):
 
     if not TYPE_CHECKING:  # a type checker must go on refusing a lock as a decorator
 
-        def __call__(self, *args, **_kwargs):
-            """Refuse to decorate. Any other call returns the lock, for a program that takes whatever is callable for a factory."""
-            if len(args) == 1 and (callable(args[0]) or hasattr(type(args[0]), "__get__")):
+        def __call__(self, *args, **kwargs):
+            """Refuse to decorate. Without arguments, return the lock, for a program that takes any callable for a factory."""
+            if args or kwargs:
                 raise TypeError(
                     "a lock is not a decorator: write `@client.locked(key)`, which takes the same options. "
                     "For a shared lock add mode='shared', and for a semaphore also limit="

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 from sqlalchemy import create_engine, make_url, text
 
@@ -31,8 +33,9 @@ class Migration(migrations.Migration):
     operations = [migrations.RunPython(fill, atomic=False)]
 """,
     "shop/test_stock.py": """
+from django.core.management import call_command
 from django.test import TestCase, TransactionTestCase
-from holdfast.contrib.django import get_client
+from holdfast.contrib.django import LockedCommand, get_client
 
 hf = get_client()
 
@@ -42,7 +45,17 @@ class Stock(TestCase):
         with hf.lock("stock", ttl=60, transaction=True):
             self.assertTrue(hf.is_locked("stock"))
 
+class Report(LockedCommand):
+    lock = "report"
+    lock_ttl = 60
+
+    def handle(self, *args, **options):
+        pass
+
 class Orders(TransactionTestCase):
+    def test_command(self):
+        call_command(Report())
+
     def test_lock_that_is_never_released(self):
         with self.settings(HOLDFAST_OPTIONS={"owner": "a second client"}):
             self.assertTrue(hf.acquire_lock("orders"))
@@ -103,20 +116,35 @@ def list_test_databases(address):
 def test_parallel_run_copies_and_drops_its_databases(tmp_path, postgres_url, start_method):
     create_project(tmp_path, postgres_url)
     output = run_python(tmp_path, "manage.py", start_method, "test", "--parallel=2")
-    assert (output.count("Cloning"), "Ran 2 tests" in output) == (2, True), output
+    assert (output.count("Cloning"), "Ran 3 tests" in output) == (2, True), output
     assert list_test_databases(postgres_url) == []
+
+
+def test_parallel_run_passes_on_the_copies_of_a_kept_database(tmp_path, postgres_url):
+    create_project(tmp_path, postgres_url, TEST={"NAME": f"ci_{make_url(postgres_url).database}"})
+    run_python(tmp_path, "manage.py", "fork", "test", "--keepdb", "-k", "test_command")
+    output = run_python(tmp_path, "manage.py", "fork", "test", "--keepdb", "--parallel=2")
+    assert "Ran 3 tests" in output
 
 
 def test_pytest_django_drops_a_test_database_with_a_chosen_name(tmp_path, postgres_url):
     create_project(tmp_path, postgres_url, TEST={"NAME": f"ci_{make_url(postgres_url).database}"})
     plugins = ("--disable-plugin-autoload", "-p", "pytest_django.plugin")
-    assert "2 passed" in run_python(tmp_path, "-m", "pytest", *plugins)
+    assert "3 passed" in run_python(tmp_path, "-m", "pytest", *plugins)
     assert list_test_databases(postgres_url) == []
 
 
-def test_run_on_mariadb_ends_without_a_complaint(tmp_path, mariadb_url):
+@pytest.mark.parametrize("workers", [1, 2])
+def test_run_on_mariadb_ends_without_a_complaint(
+    tmp_path, mariadb_server, mariadb_url, monkeypatch, workers
+):
+    # Django copies a database with the server's own client programs.
+    for name, program in (("mysql", "mariadb"), ("mysqldump", "mariadb-dump")):
+        (tmp_path / name).symlink_to(mariadb_server.home / "bin" / program)
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(mariadb_server.home / "lib"))
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
     create_project(tmp_path, mariadb_url)
-    output = run_python(tmp_path, "manage.py", "fork", "test")
+    output = run_python(tmp_path, "manage.py", "fork", "test", f"--parallel={workers}")
     assert output.endswith("Destroying test database for alias 'default'...\n"), output
 
 

@@ -29,6 +29,7 @@ _OPTIONS_OF_OTHER_LOCKS: Final = {
     "timeout": "write lock_max_hold for how long the lock may be held, or lock_wait for how long to wait for it",
     "blocking": "write lock_wait",
     "blocking_timeout": "write lock_wait",
+    "wait_timeout": "write lock_wait",
 }
 _DISTINCTIVE_OPTIONS: Final = frozenset(
     {"max_hold", "no_effect", "on_at_risk", "on_unclean", "progress_within", "recover"}
@@ -61,15 +62,17 @@ def warn_of_misnamed_options(task: type, holdfast_base: type) -> None:
 
 def _find_remedy(name: str, value: object, options: Sequence[str]) -> str | None:
     """Return what to write instead of the attribute `name`, or None if it does not seem to be meant for Holdfast."""
-    option_by_word = {_remove_prefix(each): each for each in options} | {"lock": "lock"}
+    option_by_word = {_remove_prefix(each): each for each in options}
     word = _remove_prefix(name)
     if word == name and not _is_distinctive(name, value):
         return None
+    if name == "once_lock":
+        return "write lock"
     if word in option_by_word:
         return f"write {option_by_word[word]}"
     if word in _OPTIONS_OF_OTHER_LOCKS:
         return _OPTIONS_OF_OTHER_LOCKS[word]
-    if word in ("limit", "mode"):
+    if word in ("limit", "mode", "shared"):
         return "a task's lock is exclusive; call client_of(app).semaphore or .shared in the body"
     if word in _LOCK_OPTIONS:
         return f"a task has no such option; pass {word}= to client_of(app).lock in the body"

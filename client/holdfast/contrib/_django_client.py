@@ -13,12 +13,15 @@ on a new connection with the alias `NO_DB_ALIAS`. An execute wrapper on that con
 before the statement that drops or copies it.
 
 A copy of a store looks like a restored backup, and would grant no lock for one lease. Nobody holds a lock in a copy for a worker of
-the test run, so the wrapper ends that pause.
+the test run, so that worker ends the pause before its first call.
 """
 
 from __future__ import annotations
 
+import functools
+import multiprocessing
 import re
+import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from django.conf import settings
@@ -39,7 +42,7 @@ if TYPE_CHECKING:
     from holdfast.runtime.contexts import ThreadHolderIdentity
 
 _DROP: Final = re.compile(r"""DROP DATABASE (?:IF EXISTS )?["`](?P<name>[^"`]+)["`]""")
-_COPY: Final = re.compile(r'CREATE DATABASE "(?P<copy>(?P<name>[^"]+)_\d+)" .*TEMPLATE "(?P=name)"')
+_COPY: Final = re.compile(r'CREATE DATABASE "(?P<name>[^"]+)_\d+" .*TEMPLATE "(?P=name)"')
 """The statement that copies the test database for one worker of a parallel run."""
 
 
@@ -50,7 +53,7 @@ class _StoreClient:
         self.address = address
         self.options = options
         self.test_database = _find_test_database()
-        self.client = connect_sync(address, **options)
+        self.client = connect_to_store(address, options)
 
     def disconnect(self) -> None:
         """Close the client, and replace it with one that connects at its first call."""
@@ -110,15 +113,10 @@ class ProjectClient(Client):
     ) -> object:
         """Run a statement. If it drops or copies a test database, first disconnect the clients of that database."""
         found = _DROP.match(str(statement)) or _COPY.match(str(statement))
-        if found is None:
-            return execute(statement, *arguments)
-        affected = [each for each in self._clients if each.test_database == found["name"]]
-        for each in affected:
-            each.disconnect()
-        result = execute(statement, *arguments)
-        if affected and found.re is _COPY:
-            _end_pause_of_copy(found["copy"])
-        return result
+        for each in self._clients:
+            if found is not None and each.test_database == found["name"]:
+                each.disconnect()
+        return execute(statement, *arguments)
 
     def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         """Leave the client open, because other requests hold their locks through it."""
@@ -140,21 +138,34 @@ def read_store_settings() -> tuple[Any, dict[str, Any]]:
     return address or build_address(connections[DEFAULT_DB_ALIAS]), options
 
 
-def _find_test_database() -> str | None:
-    """Return the name of the default database, if it has the current store and is named as Django names a test database."""
+def connect_to_store(address: Any, options: dict[str, Any]) -> Client:
+    """Return a new client for the result of `read_store_settings`."""
+    if _is_worker_of_test_run() and _find_test_database(suffix=r"_\d+") is not None:
+        _end_pause_of_copy(address)
+    return connect_sync(address, **options)
+
+
+def _is_worker_of_test_run() -> bool:
+    return "django.test.runner" in sys.modules and multiprocessing.parent_process() is not None
+
+
+def _find_test_database(suffix: str = "") -> str | None:
+    """Return the name of the default database, if it has the current store and is named as Django names a test database.
+
+    `suffix` is a pattern that must follow that name.
+    """
     if getattr(settings, "HOLDFAST_ADDRESS", None):
         return None
     database = connections[DEFAULT_DB_ALIAS].settings_dict
     name, chosen_name = str(database["NAME"]), database.get("TEST", {}).get("NAME")
-    is_for_tests = name == chosen_name if chosen_name else name.startswith(TEST_DATABASE_PREFIX)
-    return name if is_for_tests else None
+    pattern = re.escape(str(chosen_name)) if chosen_name else f"{TEST_DATABASE_PREFIX}.*"
+    return name if re.fullmatch(pattern + suffix, name) else None
 
 
-def _end_pause_of_copy(name: str) -> None:
-    """Let the store in the database `name`, a new copy of the test database, grant locks at once."""
-    copy = connections[DEFAULT_DB_ALIAS].copy()
-    copy.settings_dict["NAME"] = name
-    with connect_sync(build_address(copy)) as client:
+@functools.cache
+def _end_pause_of_copy(address: Any) -> None:
+    """Let the store in a worker's copy of the test database grant locks at once."""
+    with connect_sync(address) as client:
         client.end_verification(
             reason="a copy of the test database", operator="Django's test runner"
         )

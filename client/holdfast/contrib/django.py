@@ -31,7 +31,7 @@ from django.db import close_old_connections
 
 import holdfast
 from holdfast import exit_codes
-from holdfast.contrib._django_client import PROJECT_CLIENT, read_store_settings
+from holdfast.contrib._django_client import PROJECT_CLIENT, connect_to_store, read_store_settings
 from holdfast.contrib._django_transactions import list_open
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
@@ -183,8 +183,7 @@ class LockedCommand(BaseCommand):
             raise ImproperlyConfigured(
                 "settings.HOLDFAST_ADDRESS is empty; give it the store's address, or remove it to use the default database"
             )
-        address, client_options = read_store_settings()
-        lock = stack.enter_context(holdfast.connect_sync(address, **client_options)).lock(
+        lock = stack.enter_context(connect_to_store(*read_store_settings())).lock(
             key,
             wait=self.lock_wait,
             ttl=self.lock_ttl,

@@ -13,11 +13,13 @@ of the two `with` statements are also hidden from `hasattr` and `dir` of an inst
 from __future__ import annotations
 
 import sys
+from abc import ABCMeta
 from typing import TYPE_CHECKING, Final, Literal, NoReturn, Protocol, TypeVar
 
 if TYPE_CHECKING:
-    from abc import ABCMeta as _ProtocolType
     from collections.abc import Callable
+
+    _ProtocolType = ABCMeta
 else:
     _ProtocolType = type(
         Protocol
@@ -79,6 +81,8 @@ class _HidesAwait(_ProtocolType):
     """Leaves `RefusesAwait` out of `__mro__`, which `inspect.isawaitable` searches. `await` does not read that attribute."""
 
     if not TYPE_CHECKING:
+        # On Python 3.11, the check of `Protocol` fails for a class that does not derive from it.
+        __instancecheck__ = ABCMeta.__instancecheck__
 
         @property
         def __mro__(cls):

@@ -49,6 +49,15 @@ def test_thread_that_outlives_the_main_thread_uses_the_store_without_a_warning(
     assert (ran.returncode, ran.stdout, complaints) == (0, "done\n", [])
 
 
+def test_import_leaves_the_thread_pools_unloaded_if_eventlet_may_still_patch_them(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "eventlet.py").touch()
+    program = "import holdfast, sys; print('concurrent.futures.thread' in sys.modules)"
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)  # noqa: S603 - our own program
+    assert output == "False\n"
+
+
 async def test_connection_that_fails_for_another_reason_is_not_repeated() -> None:
     tries = []
 

@@ -7,6 +7,8 @@ from typing import Protocol
 from unittest.mock import create_autospec
 
 import pytest
+from fastapi import Depends, FastAPI
+from fastapi.testclient import TestClient
 
 import holdfast
 
@@ -64,10 +66,16 @@ async def test_lock_as_a_decorator_names_locked(either, kind, decorated):
         BLOCKING[kind](either)(decorated)
 
 
-@pytest.mark.parametrize("arguments", [(), ("a request",)])
-def test_program_that_accepts_a_lock_or_its_factory_gets_the_lock(hf, arguments):
+def test_lock_as_a_dependency_of_fastapi_never_lets_the_view_run_unlocked(hf):
+    app = FastAPI()
+    app.get("/", dependencies=[Depends(hf.lock("k"))])(lambda: "unlocked")
+    client = TestClient(app, raise_server_exceptions=False)
+    assert [client.get(path).status_code for path in ("/", "/?args=1&kwargs=1")] == [422, 500]
+
+
+def test_program_that_accepts_a_lock_or_its_factory_gets_the_lock(hf):
     given = hf.lock("k")
-    with given(*arguments) if callable(given) else given as grant:
+    with given() if callable(given) else given as grant:
         assert grant.key == "k"
 
 
@@ -100,4 +108,6 @@ def test_subclass_of_a_client_may_also_inherit_a_protocol(client_class):
             pass
 
     assert isinstance(Double(), client_class)
+    assert not isinstance(object(), client_class)
+    assert not issubclass(int, client_class)
     assert not inspect.isawaitable(Double())

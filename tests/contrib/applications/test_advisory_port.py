@@ -84,6 +84,20 @@ def test_django_port_loses_a_deposit_only_without_transaction(
     assert int(output) in balances
 
 
+@pytest.mark.parametrize(
+    ("edits", "balance"),
+    [((), 11), ((("session.flush()", "pass"),), 10)],
+    ids=["unchanged", "no_flush"],
+)
+def test_sqlalchemy_port_counts_two_deposits_of_one_transaction(load, edits, balance) -> None:
+    page = load(*edits)
+    with Session(page.engine, autoflush=False) as session:
+        page.deposit(session, 1, 1)
+        page.deposit(session, 1, 10)
+        session.commit()
+        assert session.get_one(page.Account, 1).balance == balance
+
+
 def take_by_helper(page: Any, session: Session) -> None:
     page.lock_until_commit(session, KEY)
 

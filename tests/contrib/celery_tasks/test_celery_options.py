@@ -25,6 +25,8 @@ def look_up(task, payment, amount):
     [
         (LockedTask, "lock_limit", 3, "client_of(app).semaphore"),
         (LockedTask, "lock_mode", "shared", ".shared in the body"),
+        (LockedTask, "lock_shared", True, ".shared in the body"),
+        (LockedTask, "lock_wait_timeout", 5, "write lock_wait"),
         (LockedTask, "lock_timeout", 60, "lock_max_hold for how long"),
         (LockedTask, "lock_blocking", False, "write lock_wait"),
         (LockedTask, "lock_on_lost", print, "pass on_lost= to client_of(app).lock"),
@@ -71,6 +73,7 @@ def test_options_of_holdfast_and_attributes_of_the_application_cause_no_warning(
     payments, caplog, kind
 ):
     own = {"lock_reason": "audit", "lock_name": "a", "once_per_day": True, "once_key": "b"}
+    own |= {"lock_block": 1, "lock_clock": 2, "lock_expire": 3}
     own |= {"limit": 3, "wait": 5, "timeout": 5, "ttl": 5, "transaction": True, "locked": True}
     own["client"] = SimpleLazyObject(lambda: pytest.fail("the lazy object was evaluated"))
     payments.define(kind, lock_wait=1, lock_ttl=5, lock_max_hold=9, lock_attempts_max=2, **own)
