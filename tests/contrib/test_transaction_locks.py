@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sqlite3
 import subprocess
 import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 import sqlalchemy
@@ -783,3 +784,12 @@ with holdfast.connect_sync("memory://") as hf:
 def test_program_with_only_connections_loads_the_watchers_for_its_first_transaction_lock():
     output = subprocess.check_output([sys.executable, "-c", WITHOUT_ORM], text=True, timeout=50)  # noqa: S603 - our own program
     assert output.split() == ["True", "False"]
+
+
+def test_connection_of_a_driver_is_refused_with_the_advice_to_commit_under_the_lock(locks):
+    with (
+        closing(sqlite3.connect(":memory:")) as connection,
+        locks.client() as hf,
+        pytest.raises(TypeError, match=r"driver's own connection.* commit under the lock"),
+    ):
+        hf.lock("k", transaction=connection).acquire()

@@ -97,7 +97,8 @@ def watch_session(given: object, *, is_async: bool) -> Any:
     wanted = "AsyncSession or AsyncConnection" if is_async else "Session or Connection"
     raise TypeError(
         f"the transaction of the lock is a {type(given).__name__}, which gives no current {wanted} of SQLAlchemy 2; "
-        "pass one, a scoped session, a function that returns it, or True for Django. Only `locked` takes the name of an argument"
+        "pass one, a scoped session, a function that returns it, or True for Django. Only `locked` takes the name of an argument. "
+        "With a driver's own connection, or a session that is opened under the lock, omit the option and commit under the lock"
     )
 
 
