@@ -300,6 +300,8 @@ def resolve_owner(given: object, *, is_async: bool) -> Session | Connection | No
         return None  # its new session would not be the caller's
     if inspect.ismethod(given) and isinstance(given.__self__, Engine):
         return None  # nor would the connection of `engine.connect`
+    if hasattr(type(given), "cursor"):
+        return None  # a driver's own connection; that of sqlite3 is callable
     found = given() if callable(given) else given
     if is_async:
         if asyncio and isinstance(found, asyncio.AsyncSession):

@@ -11,7 +11,7 @@ THIS_FILE = Path(__file__).relative_to(ROOT).as_posix()
 ALLOWED = {
     "Python": "MetaPathFinder SourceLoader set_default_executor",
     "frameworks": "ATOMIC_REQUESTS FieldInfo LoopExit async_to_sync handle_payment preload_app task_routes",
-    "Celery": "on_success",
+    "Celery": "on_success task_always_eager",
     "Django": "UpdateView bound_method list_editable",
     "Flask": "after_request current_app get_or_404 teardown_appcontext",
     "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths dirty_expire_centisecs overcommit_memory protocol_version",
@@ -19,13 +19,13 @@ ALLOWED = {
     "PostgreSQL": "csearch_path pg_control_checkpoint synchronous_standby_names",
     "MariaDB": "innodb_snapshot_isolation",
     "advisory locks": "advisory_lock pg_advisory_lock pg_advisory_lock_shared",
-    "PgBouncer": "connect_query",
+    "PgBouncer": "connect_query ignore_startup_parameters",
     "Alembic": "env.py include_schemas",
     "other lock services": "ETCD_LOCK_REV NewMutex add_listener max_leases",
     "Redis clients": "DisableCache LockNotOwnedError PUB_SUB_LOCK",
     "Redisson": "RFairLock RFencedLock RReadWriteLock RSemaphore",
     "payment providers": "api_request_key order_id reference_id PaypalServersdkClient",
-    "placeholders": "CONTROL_FILE GATE_FD LINK_FD Locked OLDER_CHECKOUT cli/commands/NAME.py pay.py",
+    "placeholders": "CONTROL_FILE GATE_FD LINK_FD Locked OLDER_CHECKOUT cli/commands/NAME.py pay.py shop_owner",
 }
 """Names that belong to other software, or stand for a value of the reader's."""
 
