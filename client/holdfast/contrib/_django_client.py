@@ -69,7 +69,6 @@ class ProjectClient(Client):
         self.stand_in: Client | None = None
         """The simulated client that takes all calls during `check_handler`."""
         self._clients: list[_StoreClient] = []
-        connection_created.connect(self._watch_test_runner)
 
     def _choose_client(self) -> Client:
         if self.stand_in is not None:
@@ -79,7 +78,10 @@ class ProjectClient(Client):
             for each in self._clients:
                 if (each.address, each.options) == (address, options):
                     return each.client
-            self._clients.append(_StoreClient(address, options))
+            added = _StoreClient(address, options)
+            if added.test_database is not None:
+                connection_created.connect(self._watch_test_runner)
+            self._clients.append(added)
 
     @property
     def _settings(self) -> Settings:  # type: ignore[override]  # nothing assigns it
