@@ -32,12 +32,8 @@ from holdfast.contrib.celery import LockedTask
 
 contrib.RETRY_SECONDS_MAX = 1
 HERE = Path(__file__).parent
-app = Celery("payments", broker="filesystem://", backend=f"file://{HERE}/results")
+app = Celery("payments", broker=os.environ["REDIS_URL"], backend=f"file://{HERE}/results")
 app.conf.update(
-    broker_transport_options={
-        "data_folder_in": f"{HERE}/queue", "data_folder_out": f"{HERE}/queue",
-        "control_folder": f"{HERE}/control", "polling_interval": 0.05,
-    },
     holdfast_address=f"sqlite:///{HERE}/locks.db",
     holdfast_options={"ttl": 60.0},
     worker_hijack_root_logger=False,
@@ -61,14 +57,16 @@ def collect(self, customer):
 
 
 @pytest.fixture
-def sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[AsyncResult]]:
+def sent(
+    tmp_path: Path, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[list[AsyncResult]]:
     """Enqueue many messages for a few customers, start a four-process worker, and yield the async results.
 
-    The worker starts after the messages are sent, because the filesystem broker can deliver half-written messages.
+    The broker is Redis, because Celery's filesystem broker can deliver a half-written message, which stops the worker.
     """
     (tmp_path / "prefork_payments.py").write_text(PROGRAM)
-    for folder in ("queue", "control", "results"):
-        (tmp_path / folder).mkdir()
+    (tmp_path / "results").mkdir()
+    monkeypatch.setenv("REDIS_URL", redis_url)
     monkeypatch.syspath_prepend(tmp_path)
     import prefork_payments
 
@@ -90,6 +88,7 @@ def sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Async
             worker.kill()
             worker.wait()
         log.close()
+        prefork_payments.app.pool.force_close_all()
         sys.modules.pop("prefork_payments", None)
 
 
