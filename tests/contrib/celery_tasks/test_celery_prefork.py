@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import kombu.pools
 import pytest
 
 if TYPE_CHECKING:
@@ -88,7 +89,7 @@ def sent(
             worker.kill()
             worker.wait()
         log.close()
-        prefork_payments.app.pool.force_close_all()
+        kombu.pools.reset()  # the pools are global, so a closed one must not stay behind
         sys.modules.pop("prefork_payments", None)
 
 
