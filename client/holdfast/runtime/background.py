@@ -47,6 +47,10 @@ class BackgroundTasks:
         # A dict keeps the start order, so that cancellation is deterministic in simulations.
         self._tasks: dict[asyncio.Task[Any], None] = {}
 
+    def __contains__(self, task: object) -> bool:
+        """Return whether `task` is an unfinished task of this group."""
+        return task in self._tasks
+
     def spawn(
         self, work: Coroutine[Any, Any, T], what: str, *, awaited: bool = False
     ) -> asyncio.Task[T]:

@@ -90,6 +90,9 @@ class SessionProtocol(Protocol):
     def handle_forced_releases(self, tokens: Iterable[int]) -> None:
         """Handle an operator's forced release of the holds with these tokens."""
 
+    def look_for_revivals(self) -> None:
+        """Start a search for holds and waits that the store has revived, if one is needed."""
+
 
 class LeaseKeeper:
     """Renews one session's lease and warns its holders before an expiry.
@@ -256,6 +259,7 @@ class LeaseKeeper:
         self._session.on_cluster_id(renewed.cluster_id, response.sent_at)
         if renewed.forced:
             self._session.handle_forced_releases(renewed.forced)
+        self._session.look_for_revivals()
 
     def _record_renewal_failure(self, message: str) -> None:
         self.lease.renewals_failed += 1

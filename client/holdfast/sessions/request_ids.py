@@ -22,11 +22,13 @@ class NumberedRequest(Protocol):
 class RequestIdAllocator:
     """Allocates consecutive request ids, and tracks which are settled."""
 
-    __slots__ = ("_drawing", "_new_ids", "_settled_up_to", "unsettled")
+    __slots__ = ("_drawing", "_new_ids", "_settled_up_to", "last_id", "unsettled")
 
     def __init__(self) -> None:
         self.unsettled: Final[dict[int, int]] = {}
         """The ids that may still be retried or cancelled. Do not change it."""
+        self.last_id: int = 0
+        """The id that was allocated last, which is also the number of ids so far."""
         self._new_ids = count(1)
         self._drawing: dict[object, None] = {}
         self._settled_up_to = 0
@@ -38,6 +40,7 @@ class RequestIdAllocator:
         self._drawing[draw] = None
         (request.request_id,) = draw
         self.unsettled[request.request_id] = request.request_id
+        self.last_id = request.request_id
         del self._drawing[draw]
 
     def mark_settled(self, request_id: int) -> None:

@@ -65,6 +65,7 @@ from holdfast.sessions.lease_keeper import (
 )
 from holdfast.sessions.release import ENDED_BY_OPERATOR, send_release
 from holdfast.sessions.request_ids import RequestIdAllocator
+from holdfast.sessions.revivals import RevivalSearch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -120,6 +121,9 @@ class Session:
         self.is_ended_by_client: bool = False
         """Whether the client, rather than the cluster, has ended the session. It then sends releases of its own."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
+        self._revivals: RevivalSearch | None = None
+        if getattr(requester.transport, "can_go_back", False):
+            self._revivals = RevivalSearch(requester, session_id, lease.ttl, self._holds, self.ids)
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
         self.is_foreign: bool = False
@@ -189,6 +193,11 @@ class Session:
     def start_extra_renewals(self, interval: float) -> None:
         """Also renew the lease every `interval` seconds while the store responds (`lease_keeper.py`)."""
         self._keeper.start_extra_renewals(interval)
+
+    def look_for_revivals(self) -> None:
+        """If the store can go back, start a search for the holds and waits that it has revived (`revivals.py`)."""
+        if self._revivals is not None and not self.ended.done():
+            self._revivals.look_if_needed(self._background)
 
     def active_holds(self) -> list[ClientHold]:
         """Return the holds that are granted and have not ended."""

@@ -16,6 +16,7 @@ from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
+from holdfast.protocol.claims import Claims, DropWaitBody, ListClaimsBody
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, SessionAgesBody, StatusBody
@@ -125,6 +126,14 @@ class Store(ABC):
         """Cancel an acquire, even one that has not yet arrived, and return the token if a hold was released."""
 
     @abstractmethod
+    async def list_claims(self, request: ListClaimsBody) -> Claims:
+        """Return the holds and waits of a session. The id of a claim's request must not be read before the claim."""
+
+    @abstractmethod
+    async def drop_wait(self, session: str, number: int) -> None:
+        """Remove a waiter of the session from its queues, idempotently, even if its request is no longer stored."""
+
+    @abstractmethod
     async def force_release(self, operation: ForceRelease) -> outcomes.ForceReleased:
         """End the hold that an operator names, and issue a floor. A retry gets the original floor."""
 
@@ -156,6 +165,9 @@ class Store(ABC):
 
 class StoreTransport:
     """A transport that executes requests on a SQL or Redis store."""
+
+    can_go_back: Final = True
+    """Whether the store can lose its latest changes while its sessions live on (`sessions/revivals.py`)."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
@@ -193,6 +205,11 @@ class StoreTransport:
         match request:
             case bodies.ReadLocksBody():
                 return await self._read_locks(request)
+            case ListClaimsBody():
+                return await self._store.list_claims(request)
+            case DropWaitBody(session, number):
+                await self._store.drop_wait(session, number)
+                return {}
             case StatusBody():
                 return single_node_status(self._store.name, await self._store.read_clock_ms())
         return cast("ResponseBody", await self._run_record_call(request))

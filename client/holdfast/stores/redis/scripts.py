@@ -338,6 +338,41 @@ end
 return '{}'
 """
 
+# A session may have too many holds, waiters and requests for one script. So one script names those of a kind, and the
+# other describes some of them. It omits those that have ended in between.
+_NAMES: Final = """
+local sid, kind = ARGV[1], ARGV[2]
+return cjson.encode(table.concat(call(kind == 'sw' and 'SMEMBERS' or 'HKEYS', P .. kind .. ':' .. sid), ' '))
+"""
+
+_DESCRIBE: Final = """
+local sid, kind, found = ARGV[1], ARGV[2], {}
+local describe = {
+  sh = function(token)
+    local keys = call('HGET', P .. 'sh:' .. sid, token)
+    return keys and cjson.decode(keys)[1]
+  end,
+  sw = function(number)
+    local w = call('HMGET', P .. 'w:' .. number, 'keys', 'request')
+    return w[1] and {cjson.decode(w[1])[1], w[2]}
+  end,
+  r = function(rid)
+    local request = request_of(sid, rid)
+    return request and request.state == 'granted' and text(request.token)
+  end,
+}
+for i = 3, #ARGV do found[ARGV[i]] = describe[kind](ARGV[i]) or nil end
+return cjson.encode(found)
+"""
+
+_DROP_WAIT: Final = """
+local sid, number = ARGV[1], ARGV[2]
+if call('HGET', P .. 'w:' .. number, 'session') == sid then
+  wake(drop_waiter(number, 'wait_timeout', 'cancelled by its client'))
+end
+return '{}'
+"""
+
 _VIEW_FUNCTION: Final = f"""
 local function view(key)
   local waiters = {{}}
@@ -383,6 +418,9 @@ SCRIPTS: Final = {
     "release": _PRELUDE + FORCE_FUNCTIONS + _RELEASE_FUNCTION + _RELEASE,
     "force": _PRELUDE + NEXT_FENCE + FORCE_FUNCTIONS + _FORCE,
     "cancel": _PRELUDE + _RELEASE_FUNCTION + _CANCEL,
+    "names": _PRELUDE + _NAMES,
+    "describe": _PRELUDE + _DESCRIBE,
+    "drop wait": _PRELUDE + _DROP_WAIT,
     "read": _PRELUDE + _VIEW_FUNCTION + "return cjson.encode(view(ARGV[1]))",
     "list": _PRELUDE + _VIEW_FUNCTION + _LIST,
     "time": _PRELUDE + "return cjson.encode({now = now})",

@@ -25,6 +25,7 @@ from redis.exceptions import NoPermissionError, NoScriptError, RedisError, Respo
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
+from holdfast.protocol.claims import Claims, HoldClaim, ListClaimsBody, WaitClaim
 from holdfast.protocol.views import HolderView, LockState, QueuedView
 from holdfast.runtime.background import raise_if_cancelled
 from holdfast.runtime.logs import log
@@ -69,7 +70,7 @@ CLOSE_SECONDS: Final = 2.0
 LISTEN_SECONDS: Final = RESPONSE_TIMEOUT_SECONDS / 2
 """The timeout of one pub/sub read. It is below the socket timeout, at which redis-py would drop an idle connection."""
 HOLDS_PER_SCRIPT: Final = 500
-"""The number of holds that a renewal verifies per script, which blocks Redis for about a millisecond."""
+"""The number of holds, waiters or requests that one script verifies or describes, which blocks Redis for about a millisecond."""
 WAITER_RETRY_MS: Final = 500
 """A waiter's retry delay after Redis was unreachable."""
 
@@ -202,6 +203,37 @@ class RedisStore(Store):
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         released = (await self._run_lua("cancel", session, request_id)).get("released")
         return None if released is None else int(released)
+
+    async def list_claims(self, request: ListClaimsBody) -> Claims:
+        """Return all holds and waits of a session but the holds in use. Redis keeps only those that last, so it needs no range."""
+        session = request.session
+        tokens = await self._list_names(session, "sh")
+        in_use = self.granted.keys_by_token(session)
+        keys = await self._describe(session, "sh", [each for each in tokens if each not in in_use])
+        request_ids = await self._list_names(session, "r") if keys else []
+        granted = await self._describe(session, "r", request_ids)
+        by_token = {int(token): request_id for request_id, token in granted.items()}
+        waits = await self._describe(session, "sw", await self._list_names(session, "sw"))
+        return Claims(
+            [HoldClaim(key, by_token.get(token), token) for token, key in keys.items()],
+            [
+                WaitClaim(key, int(request_id), number)
+                for number, (key, request_id) in waits.items()
+            ],
+        )
+
+    async def _list_names(self, session: str, kind: str) -> list[int]:
+        return [int(each) for each in (await self._run_lua("names", session, kind)).split()]
+
+    async def _describe(self, session: str, kind: str, names: list[int]) -> dict[int, Any]:
+        found: dict[str, Any] = {}
+        for first in range(0, len(names), HOLDS_PER_SCRIPT):
+            part = names[first : first + HOLDS_PER_SCRIPT]
+            found.update(await self._run_lua("describe", session, kind, *part))
+        return {int(name): description for name, description in found.items()}
+
+    async def drop_wait(self, session: str, number: int) -> None:
+        await self._run_lua("drop wait", session, number)
 
     async def read_lock(self, key: str) -> LockState:
         return _parse_lock_view(await self._run_lua("read", key))

@@ -31,6 +31,7 @@ from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.sql import obsolete_rows, sweeping
 from holdfast.stores.sql.calls import (
     acquires,
+    claims,
     endings,
     export_import,
     forcing,
@@ -71,6 +72,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
+    from holdfast.protocol.claims import Claims, ListClaimsBody
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
@@ -305,6 +307,13 @@ class SqlStore(Store):
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         return await self._write_txn(acquires.cancel_acquire, session, request_id)
+
+    async def list_claims(self, request: ListClaimsBody) -> Claims:
+        in_use = self.granted.keys_by_token(request.session)
+        return await self._read_txn(claims.list_claims, request, in_use)
+
+    async def drop_wait(self, session: str, number: int) -> None:
+        await self._write_txn(claims.drop_wait, session, number)
 
     async def force_release(self, operation: ForceRelease) -> outcomes.ForceReleased:
         return await self._write_txn(forcing.force_release, operation)
