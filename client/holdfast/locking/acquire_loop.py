@@ -15,6 +15,7 @@ Step 1 takes a place. A call with a wait passes it to a `Waiter`, which admits e
     any other refusal                           raises it                    raises it
 
 * A request after the end of a session opens a new one. If that happens too often, the call raises `SessionLost`.
+  A session that ends before its opening is answered counts like any other.
 * An acquire is admitted before it opens a session or takes a request id, so a queued one has nothing to withdraw.
 * A grant reaches the caller only while its session is certainly alive. A lock that is granted too late is released.
 * Cancellation never leaks a lock. The request is withdrawn if the task is cancelled before the grant is delivered, and the task
@@ -30,7 +31,7 @@ from holdfast import tracing, wire
 from holdfast.connection.admission import CONTINUING, NEW
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
-from holdfast.errors import SessionLost
+from holdfast.errors import Refused, SessionLost
 from holdfast.grant import hold_of, running_grant
 from holdfast.locking import snapshots
 from holdfast.locking.acquire_request import NO_WAIT, AcquireRequest, Lapse
@@ -175,6 +176,8 @@ class AcquireLoop:
         self._begun_request = None
         if request is None:
             session = self._find_open_session() or await self._open_session()
+            if session is None:
+                return Lapse.LAPSED
             hold = ClientHold(session, session.lease, self._clock, self._call.holder)
             request = AcquireRequest(self._steps, self._call, caller_name, session, hold)
         self._last_hold = request.hold
@@ -202,10 +205,16 @@ class AcquireLoop:
             return None
         return self._steps.sessions.shared_session_if_usable(self._clock.now())
 
-    async def _open_session(self) -> Session:
-        if self._replaced_sessions > 0:
+    async def _open_session(self) -> Session | None:
+        """Return a session, or None if it has ended before its opening was answered, as after a lost response or a pause."""
+        try:
+            if self._last_hold is None:  # the lock has not been requested yet
+                return await self._steps.open_first_session(self._call, self._started_at)
             return await self._steps.open_replacement_session(self._call)
-        return await self._steps.open_first_session(self._call, self._started_at)
+        except Refused as refusal:
+            if refusal.code not in SESSION_GONE_CODES:
+                raise
+            return None
 
     def _take_grant(self, request: AcquireRequest, response: GrantResponse) -> bool:
         """Turn the store's grant into the caller's lock. Return False if it comes too late for the session or the client."""

@@ -54,8 +54,12 @@ class Lease:
 
     @classmethod
     def for_new_session(cls, ttl: float, sent_at: float, remaining: float) -> Lease:
-        """Create the lease of a newly opened session."""
-        return cls(ttl, renewed_at=sent_at, deadline=safe_lease_deadline(sent_at, remaining))
+        """Create the lease of a newly opened session.
+
+        A repeated opening does not restart the lease. So the first renewal counts from the try that has opened the session.
+        """
+        opened_at = sent_at - max(ttl - remaining, 0.0)
+        return cls(ttl, renewed_at=opened_at, deadline=safe_lease_deadline(sent_at, remaining))
 
     def record_renewal(self, sent_at: float, remaining: float) -> None:
         """Record the success of a renewal that was sent at `sent_at`."""

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
-import { connect, LockLost, UnknownOutcome } from "../dist/index.mjs";
+import { connect, LockLost, UnknownOutcome, Unreachable } from "../dist/index.mjs";
 import { range, watchWarnings } from "./kit.mjs";
 import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
 import { block, sleep } from "./time.mjs";
@@ -111,6 +111,30 @@ test("a grant that arrives after its lease, and is asked for again, is no loss",
   const acquire = (body) => (block(delaysMs.pop() ?? 0), HEALTHY["locks/acquire"](body));
   const { hf, warnings } = await start(t, { "locks/acquire": acquire });
   assert.deepEqual([await hf.withLock("k", () => "ran"), warnings()], ["ran", ""]);
+});
+
+test("a session that ends before its opening is answered is replaced", async (t) => {
+  const answers = [GONE];
+  const sessions = (body) => (answers.pop() ?? HEALTHY.sessions)(body);
+  const { hf, warnings } = await start(t, { sessions });
+  assert.deepEqual([await hf.withLock("k", () => "ran"), warnings()], ["ran", ""]);
+});
+
+test("an acquire gives up if every session ends before its opening is answered", async (t) => {
+  const { hf } = await start(t, { sessions: GONE });
+  await assert.rejects(hf.acquireLock("k"), /the session ended repeatedly/);
+});
+
+test("a lock that was never requested has no unknown outcome", async (t) => {
+  const answers = [GONE];
+  const { hf } = await start(t, { sessions: () => (answers.pop() ?? SILENT)() });
+  await assert.rejects(hf.acquireLock("k"), Unreachable);
+});
+
+test("a session that a repeated opening finds nearly over is renewed in time", async (t) => {
+  const { hf, warnings } = await start(t, { sessions: () => ({ remaining_ms: 2_000 }) });
+  await hf.withLock("k", () => sleep(20_000));
+  assert.equal(warnings(), "");
 });
 
 test("a hold that has ended through its own unanswered result is no loss", async (t) => {

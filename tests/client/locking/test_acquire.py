@@ -503,6 +503,28 @@ async def test_repeated_session_loss_raises_session_lost(kit: Any, step: Any) ->
         await asking
 
 
+@pytest.mark.parametrize("wait", [0, 8])
+async def test_acquire_whose_openings_all_expire_raises_session_lost_after_its_wait(
+    kit: Any, step: Any, wait: float
+) -> None:
+    kit.cluster.script("sessions", *[step(refuse="session_expired")] * 1000)
+    began_at = kit.clock.now()
+    asking = asyncio.create_task(kit.client().acquire_lock("k", wait=wait))
+    await kit.drive(asking.done, by=0.1)
+    with pytest.raises(holdfast.SessionLost):
+        await asking
+    assert kit.clock.now() >= began_at + wait
+
+
+async def test_outage_after_an_expired_opening_is_no_unknown_outcome(kit: Any, step: Any) -> None:
+    outage = [step(refuse="no_leader")] * 1000
+    kit.cluster.script("sessions", step(refuse="session_expired"), *outage)
+    asking = asyncio.create_task(kit.client(timeout=5.0).acquire_lock("k"))
+    await kit.drive(asking.done, by=0.1)
+    with pytest.raises(holdfast.Unreachable):
+        await asking
+
+
 async def test_grant_arriving_after_lease_deadline_is_released_and_reacquired(
     kit: Any, step: Any
 ) -> None:

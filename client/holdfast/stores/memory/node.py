@@ -28,6 +28,7 @@ from holdfast.table.machine import Machine
 from holdfast.table.operations import (
     Acquire,
     Entry,
+    OpenSession,
     Operation,
     Origin,
     ReleaseWithOutcome,
@@ -116,6 +117,8 @@ class MemoryNode:
         """
         with self._mutex:
             if self.counter and (lost := self.counter.ownership_loss_reason()):
+                if type(operation) is OpenSession:  # another session would not help
+                    return Refused("conflict", lost)
                 return Refused("session_expired", lost, ended="expired")
             outcome = self._submit(operation)
             if type(outcome) is not Queued or not waits:

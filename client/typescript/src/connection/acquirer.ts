@@ -36,7 +36,7 @@ export class Acquirer {
   readonly #withdrawals: Withdrawals;
   #current: Session | undefined;
   /** The opening of the next session, which all acquires that need one share. */
-  #opening: Promise<Session> | undefined;
+  #opening: Promise<Session | typeof LAPSED> | undefined;
 
   /** `closed` aborts when the client is closed. */
   constructor(
@@ -65,16 +65,19 @@ export class Acquirer {
   /** Make one admitted ask, on as many sessions and with as many requests as that takes. */
   async #ask(call: AcquireCall, signals: Signals, terms: AskTerms): Promise<Answer<Hold>> {
     let lapses = 0;
+    let mayHaveBeenGranted = false;
     while (lapses <= LAPSES_MAX || now() < terms.waitUntil) {
       throwIfAborted(signals);
       if (this.#current?.acceptsAcquires()) {
         const answer = await this.#current.acquire(call, signals, terms);
-        if (answer === LAPSED) lapses++;
-        else if (!isWaitCutShort(answer, terms)) return answer;
+        if (answer === LAPSED) {
+          lapses++;
+          mayHaveBeenGranted = true;
+        } else if (!isWaitCutShort(answer, terms)) return answer;
       } else {
-        const opening = this.#replaceOrKeepSession(call, terms, lapses);
+        const opening = this.#replaceOrKeepSession(call, terms, mayHaveBeenGranted);
         const session = await untilAborted(opening, call.signal);
-        if (session.remainingMs() === 0) lapses++;
+        if (session === LAPSED || session.remainingMs() === 0) lapses++;
       }
     }
     throw new UnknownOutcome(
@@ -83,15 +86,15 @@ export class Acquirer {
   }
 
   /**
-   * Start or join the opening of a session, and return the session that is current afterwards.
+   * Start or join the opening of a session, and return the session that is current afterwards, or `LAPSED`.
    *
    * That is still the old one if no node has answered while both its lease and the call's wait last. `#ask` then starts over.
    */
   async #replaceOrKeepSession(
     call: AcquireCall,
     terms: AskTerms,
-    lapses: number,
-  ): Promise<Session> {
+    mayHaveBeenGranted: boolean,
+  ): Promise<Session | typeof LAPSED> {
     try {
       this.#opening ??= runDetached(() => this.#replaceSession(terms)).finally(() => {
         this.#opening = undefined;
@@ -105,17 +108,18 @@ export class Acquirer {
       // While the lease of a full session lasts, this may be only a stall. Without a lease, the cluster counts as down.
       if (hasLease && now() < terms.waitUntil) return current;
       if (!hasLease) this.transport.admission.failQueued(explainFailedOpening(error));
-      throw buildNoSessionError(call, lapses, error);
+      throw buildNoSessionError(call, mayHaveBeenGranted, error);
     }
   }
 
   /** Open a session, and make it the current one. */
-  async #replaceSession(terms: AskTerms): Promise<Session> {
+  async #replaceSession(terms: AskTerms): Promise<Session | typeof LAPSED> {
     const { ttlMs, owner, recallCluster } = this.settings;
     const unopened = new Session(this.transport, ttlMs, recallCluster(), this.#withdrawals);
     // Other calls share the opening, so this call's wait must not extend its timeout.
     const timeoutFrom = Math.min(terms.timeoutFrom, now());
     const session = await unopened.open(owner, timeoutFrom);
+    if (session === LAPSED) return LAPSED;
     void this.#current?.retire();
     if (this.closed.aborted) await session.retire();
     this.#current = session;
@@ -128,10 +132,10 @@ function isWaitCutShort(answer: Answer<Hold>, terms: AskTerms): boolean {
   return answer.problem?.code === "wait_timeout" && now() < terms.seatedUntil;
 }
 
-function buildNoSessionError(call: AcquireCall, lapses: number, cause: Error): Error {
+function buildNoSessionError(call: AcquireCall, mayHaveBeenGranted: boolean, cause: Error): Error {
   const subject = quoteKeys(call.keys);
   const reason = explainFailedOpening(cause);
-  if (lapses > 0) {
+  if (mayHaveBeenGranted) {
     return new UnknownOutcome(
       `${subject} may have been granted to a session that has ended, and ${reason}`,
       { cause },

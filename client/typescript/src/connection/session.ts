@@ -194,12 +194,21 @@ export class Session implements HoldSession {
 
   // Opening and closing
 
-  /** Return an open session: this one, or a successor if the opening must be repeated (opening.ts). */
-  async open(owner: string, timeoutFrom?: number, transitMs = TRANSIT_MS): Promise<Session> {
+  /**
+   * Return an open session: this one, or a successor if the opening must be repeated (opening.ts).
+   *
+   * Return `LAPSED` if the session has ended before its opening was answered, as after a lost response or a pause.
+   */
+  async open(
+    owner: string,
+    timeoutFrom?: number,
+    transitMs = TRANSIT_MS,
+  ): Promise<Session | typeof LAPSED> {
     const { known, transport, ttlMs } = this;
     const body = { session: this.id, ttl_ms: ttlMs, owner };
     const opening = await requestSession(transport, known, body, { timeoutFrom, transitMs });
     const { data: granted, problem, sentAt } = opening.response;
+    if (wire.isSessionGone(problem)) return LAPSED;
     if (problem) throw errorFromProblem(problem, "no session could be opened");
     this.#namedCluster = opening.namedCluster;
     this.#isForeign = opening.isForeign;
@@ -222,7 +231,9 @@ export class Session implements HoldSession {
       if (this.#isIdle()) void this.retire({ isBackground: true });
     };
     this.#idleTimer = setTimeout(retireIfIdle, Math.min(this.ttlMs, IDLE_MS_MAX)).unref();
-    this.lease.keepRenewing(sentAt).catch((cause) => this.lease.end("the renewal failed", cause));
+    // A repeated opening does not restart the lease, which began with the try that has opened the session.
+    const openedAt = sentAt - Math.max(this.ttlMs - granted.remaining_ms, 0);
+    this.lease.keepRenewing(openedAt).catch((cause) => this.lease.end("the renewal failed", cause));
   }
 
   /** Accept no more acquires, and close the session as soon as it has no hold. */
