@@ -71,5 +71,5 @@ def drop_wait(connection: Connection, session: str, number: int) -> None:
     )
     if keys := sorted(each.key for each in places if each.session == session):
         key_rows.create_and_lock_rows(connection, keys)
-        send(connection, DEQUEUE, {"a_number": number})
+        send(connection, DEQUEUE, {"some_keys": keys, "a_number": number})
         key_rows.notify_waiters(connection, keys)
