@@ -6,6 +6,7 @@ The subdirectory `cluster` contains:
     n1.log, n1.yml, ...   each node's log across restarts, and its configuration
     c1.jsonl, ...         each client's history; a later line replaces an earlier line with the same type and number
     old7.jsonl, ...       the histories of the clients of an older release
+    end-callers, c1.idle  the harness's order to end the callers, and each client's confirmation
     last-word.jsonl       the history of the client that acquires every key after the faults
     clients.log           other output of the clients, such as warnings of the library
     ledger.db             the SQLite ledger of the ledger workloads
@@ -25,6 +26,7 @@ from typing import Any, Final
 from holdfast_jepsen.exit_codes import EXIT_CODES
 from holdfast_jepsen.nemesis.live_schedule import GROUPS
 from holdfast_jepsen.workload.catalog import LIVE_WORKLOADS
+from holdfast_jepsen.workload.long_lived import LONG_LIVED
 
 DEFAULT_NEMESIS: Final = "outages,damage,partition,kill,pause"
 
@@ -44,7 +46,7 @@ def add_to(commands: Any) -> None:
         "--nemesis",
         help=f"kinds of faults, or groups of them: {', '.join(GROUPS)}, all; {DEFAULT_NEMESIS} if not given, "
         "and all that there are for "
-        "a store, except drop-tables",
+        "a store, except drop-tables; with --workload long-lived, a store also has rewind",
     )
     live.add_argument(
         "--time",
@@ -55,7 +57,7 @@ def add_to(commands: Any) -> None:
     live.add_argument("--nodes", type=int, default=3, choices=(3, 5))
     live.add_argument(
         "--workload",
-        choices=LIVE_WORKLOADS,
+        choices=(*LIVE_WORKLOADS, LONG_LIVED),
         help="as in the simulator; many-keys if not given, and hot-key for a store",
     )
     live.add_argument("--seed", type=int, help="of the schedule; a new one each time if not given")
@@ -68,13 +70,14 @@ def add_to(commands: Any) -> None:
     live.add_argument(
         "--mutant",
         default="",
-        help="nodes, or clients of a SQL store, that lack a guarantee: the run has to be invalid",
+        help="nodes, or clients of a store, that lack a guarantee: the run has to be invalid",
     )
     live.add_argument(
         "--beside",
         type=Path,
         metavar="CHECKOUT",
-        help="also run clients from this checkout of 0.5.0; needs --store and --workload lock-types or many-keys",
+        help="also run clients from this checkout of 0.5.0 or later; "
+        "needs --store and --workload lock-types, many-keys or long-lived",
     )
     live.add_argument(
         "--out", type=Path, help="a directory for its files; live-runs/SEED if not given"

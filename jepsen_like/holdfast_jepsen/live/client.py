@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from pathlib import Path
 
+    from holdfast.client import AsyncClient
     from holdfast.connection.transport import Transport
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.workload.ledger import LedgerServices
@@ -104,7 +105,8 @@ def read_histories(paths: Iterable[Path]) -> History:
     history = History()
     for path in paths:
         rows: dict[tuple[str, int], dict[str, Any]] = {}
-        for line in path.read_text().splitlines():
+        *lines, _unfinished = path.read_text().split("\n")  # the client may be writing
+        for line in lines:
             row = json.loads(line)
             rows[row.pop("type"), row.pop("number")] = row
         for (kind, _), row in rows.items():
@@ -138,11 +140,13 @@ class LiveClient(Client):
         rng: Rng,
         ledger_services: LedgerServices | None = None,
         rate: float = 1.0,
+        accepts_work: Callable[[], bool] = lambda: True,
     ) -> None:
         clock = BootClock() if rate == 1.0 else SkewedClock(rate)
         self.rate = rate
         store = parse_store_address(urls)
         self._world = world
+        self._newest_library: AsyncClient | None = None
         self._persistent_history = history
         self._transport: Transport
         if store is not None:
@@ -162,7 +166,13 @@ class LiveClient(Client):
             ref=session_ref if store is None else stores.session_ref,
             ledger_services=ledger_services,
             before_sending=self.flush_history,
+            accepts_work=accepts_work,
         )
+
+    def connect(self, ttl_ms: int) -> AsyncClient:
+        """Return a new library client, and keep a reference to it, so that it stays open after its callers have ended."""
+        self._newest_library = super().connect(ttl_ms)
+        return self._newest_library
 
     def flush_history(self) -> None:
         """Update the record of which locks the client believes it holds, and write all history changes to the file."""

@@ -16,7 +16,7 @@ from holdfast_jepsen.live.clock import draw_rate
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.processes import poll
-from holdfast_jepsen.live.worker import ClientSpecification
+from holdfast_jepsen.live.worker import END_CALLERS_FILE, IDLE_SUFFIX, ClientSpecification
 from holdfast_jepsen.rng import Rng
 
 if TYPE_CHECKING:
@@ -27,6 +27,8 @@ EXIT_TIMEOUT_SECONDS = 10.0
 """The time for a client to finish its history after SIGTERM. It is then killed, and its last records are missing."""
 FIRST_RESPONSE_TIMEOUT_SECONDS = 60.0
 """The time for all clients to get a first response. It allows for many interpreters starting at once on a small machine."""
+CALLERS_TIMEOUT_SECONDS = 60.0
+"""The time for all clients to finish their calls. Some holders outstay two leases on purpose."""
 RESPONSE_PATTERN = re.compile(rb'"result": "(ok|held|done)"')
 
 
@@ -60,7 +62,9 @@ class ClientPool:
         self._older_environment = (
             None if beside is None else older_clients.build_environment(beside)
         )
+        self._beside = beside
         self._files: list[Path] = []
+        self._file_by_slot: dict[int, Path] = {}
         self.harness_errors: list[str] = []
         """Messages about clients that exited unexpectedly or did not stop. They indicate bugs in the harness."""
 
@@ -106,13 +110,26 @@ class ClientPool:
                 if process.returncode in self._injected_exits:
                     self._slots[place] = await self._spawn(place)
 
+    async def end_callers(self) -> bool:
+        """Stop the older clients, and let the others finish their calls and stay open. Return whether they did so in time."""
+        (self.directory / END_CALLERS_FILE).touch()
+        await self._stop_slots(first=self._first_older_slot)
+        return await poll(self._are_all_idle, CALLERS_TIMEOUT_SECONDS)
+
+    def _are_all_idle(self) -> bool:
+        running = (slot for slot, each in enumerate(self._slots) if each.returncode is None)
+        return all(self._file_by_slot[slot].with_suffix(IDLE_SUFFIX).exists() for slot in running)
+
     async def stop(self) -> None:
         """Stop all client processes."""
-        for process in self._slots:
+        await self._stop_slots(first=0)
+
+    async def _stop_slots(self, *, first: int) -> None:
+        for process in self._slots[first:]:
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(SIGCONT)
                 process.send_signal(SIGTERM)
-        for process in self._slots:
+        for process in self._slots[first:]:
             try:
                 status = await asyncio.wait_for(process.wait(), EXIT_TIMEOUT_SECONDS)
             except TimeoutError:
@@ -124,7 +141,7 @@ class ClientPool:
             else:
                 if status not in (0, -SIGTERM):  # -SIGTERM: its handler was not installed yet
                     self._record_exit(status)
-        self._slots = []
+        del self._slots[first:]
 
     def _record_exit(self, status: int | None) -> None:
         if status not in self._injected_exits:
@@ -134,9 +151,9 @@ class ClientPool:
         prefix = "c"
         template = self._template
         environment = None
-        if slot >= self._first_older_slot:
+        if self._beside is not None and slot >= self._first_older_slot:
             prefix = older_clients.NAME_PREFIX
-            workload = older_clients.WORKLOADS[template.workload]
+            workload = older_clients.choose_workload(self._beside, template.workload)
             template = replace(template, workload=workload, mutant="")
             environment = self._older_environment
         elif slot % 3 == 0:
@@ -145,6 +162,7 @@ class ClientPool:
         path = self.directory / f"{name}.jsonl"
         path.touch()
         self._files.append(path)
+        self._file_by_slot[slot] = path
         rate = 1.0 if self._rates is None else draw_rate(self._rates)
         specification = replace(template, name=name, history=str(path), rate=rate)
         with self._log.open("ab") as log:

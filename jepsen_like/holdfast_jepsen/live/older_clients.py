@@ -1,6 +1,6 @@
-"""Clients of release 0.5.0, which share the SQL tables with the current clients as they do during a rollout.
+"""Clients of release 0.5.0 or later, which share a store with the current clients as they do during a rollout.
 
-An older client is the live worker of that release's own harness, run from a checkout. It takes only exclusive locks.
+An older client is the live worker of that release's own harness, run from a checkout. That of 0.5.0 takes only exclusive locks.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ import os
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.live.net.network import Unavailable
+from holdfast_jepsen.workload.lock_types import LOCK_TYPES
+from holdfast_jepsen.workload.long_lived import LONG_LIVED
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
 
 COUNT: Final = 2
 NAME_PREFIX: Final = "old"
-WORKLOADS: Final = {"lock-types": "several-keys", "many-keys": "many-keys"}
+WORKLOADS: Final = {LOCK_TYPES: "several-keys", "many-keys": "many-keys", LONG_LIVED: "many-keys"}
 """For each workload that may have older clients, the workload of 0.5.0 that takes exclusive locks on its keys."""
 PACKAGES: Final = (
     "client/holdfast",
@@ -30,9 +32,17 @@ def build_environment(checkout: Path) -> dict[str, str]:
     """Return the environment in which Python imports the packages of `checkout`. Raise `Unavailable` if one is missing."""
     for package in PACKAGES:
         if not (checkout / package).is_dir():
-            raise Unavailable(f"{checkout} lacks {package}; --beside needs a checkout of 0.5.0")
+            raise Unavailable(
+                f"{checkout} lacks {package}; --beside needs a checkout of 0.5.0 or later"
+            )
     roots = [str((checkout / package).parent) for package in PACKAGES]
     return os.environ | {"PYTHONPATH": os.pathsep.join(roots)}
+
+
+def choose_workload(checkout: Path, workload: str) -> str:
+    """Return the workload that the clients of `checkout` run beside current clients with `workload`."""
+    has_lock_types = (checkout / "jepsen_like/holdfast_jepsen/workload/lock_types.py").exists()
+    return workload if workload == LOCK_TYPES and has_lock_types else WORKLOADS[workload]
 
 
 def list_sessions(history: History) -> set[str]:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
+import os
 import subprocess
 from pathlib import Path
+from signal import SIGCONT, SIGSTOP
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from holdfast_jepsen.live.net.network import Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
 T = TypeVar("T")
 POLL_SECONDS = 0.25
@@ -46,6 +49,23 @@ def run_command(*words: str) -> str:
 async def is_stopped(pid: int) -> bool:
     """Return whether the kernel reports the process as stopped within `SIGSTOP_TIMEOUT_SECONDS`."""
     return await poll(lambda: _read_state_and_parent(pid)[0] == b"T", SIGSTOP_TIMEOUT_SECONDS, 0.01)
+
+
+@contextlib.asynccontextmanager
+async def pause_with_children(parent: int) -> AsyncIterator[bool]:
+    """Stop a process and its children during the block, and yield whether the kernel reports the process as stopped."""
+    with contextlib.ExitStack() as resuming:
+        # A stopped parent neither starts nor reaps a child, so the ids of its children stay valid.
+        _stop_until_exit(parent, resuming)
+        stopped = await is_stopped(parent)
+        for child in list_children(parent) if stopped else ():
+            _stop_until_exit(child, resuming)
+        yield stopped
+
+
+def _stop_until_exit(pid: int, stack: contextlib.ExitStack) -> None:
+    os.kill(pid, SIGSTOP)
+    stack.callback(os.kill, pid, SIGCONT)
 
 
 def list_children(parent: int) -> list[int]:

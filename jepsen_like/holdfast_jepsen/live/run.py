@@ -6,6 +6,7 @@
     damage       flipped bits in one node's record store at a time, which must heal with no lock or done record lost
     faults       the fault schedule
     recovery     all faults are healed, and the clients continue
+    endings      on SQL and Redis, the callers end while their clients stay open, and nothing may stay held or queued
     final check  a new client acquires and releases every key; all nodes must have the same state hash
 
 A run is `valid` if all checkers pass, every scheduled fault kind had an effect, and operations completed before, during and after
@@ -22,17 +23,21 @@ import time
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+import holdfast
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.address import create_store_transport
 from holdfast.stores.capabilities import SQL_STORES, SupportedOperations
+from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.live import (
     dropped_tables,
+    endings,
     fast_grants,
     ledger,
     mutant,
     older_clients,
     payments,
+    rewinds,
     sql_mutants,
     stores,
 )
@@ -61,6 +66,7 @@ from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload import once
 from holdfast_jepsen.workload.catalog import STORE_WORKLOADS
 from holdfast_jepsen.workload.lock_types import LOCK_TYPES
+from holdfast_jepsen.workload.long_lived import LONG_LIVED
 from holdfast_jepsen.workload.once.backend import Backend
 
 if TYPE_CHECKING:
@@ -90,11 +96,11 @@ class LiveOptions:
     workload: str = "many-keys"
     network: str = "auto"
     mutant: str = ""
-    """The name of a mutant of the nodes, or of the clients of a SQL store, under which the run must be invalid."""
+    """The name of a mutant of the nodes, or of the clients of a store, under which the run must be invalid."""
     store: str = ""
     """The kind or address of a store to test instead of a cluster (`live.stores`). `nodes` and `network` are ignored."""
     beside: Path | None = None
-    """A checkout of 0.5.0, whose clients then use the same store (`live.older_clients`)."""
+    """A checkout of 0.5.0 or later, whose clients then use the same store (`live.older_clients`)."""
 
 
 def choose_network(options: LiveOptions, say: Callable[[str], None]) -> Network:
@@ -140,6 +146,7 @@ class LiveRun:
             options.workload, options.seed, on_store=bool(options.store)
         )
         self._payments: payments.LivePayments | None = None
+        self._checks_endings = False
         self._result = LiveResult()
 
     async def execute(self) -> LiveResult:
@@ -152,6 +159,8 @@ class LiveRun:
         workloads = older_clients.WORKLOADS
         if self._options.beside and not (self._options.store and self._mix.name in workloads):
             raise Unavailable(f"--beside needs --store and --workload {' or '.join(workloads)}")
+        if self._mix.name == LONG_LIVED and self._options.store not in stores.STORE_KINDS:
+            raise Unavailable(f"{LONG_LIVED} needs --store {' or '.join(stores.STORE_KINDS)}")
         task = asyncio.current_task()
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -178,18 +187,21 @@ class LiveRun:
             groups = {**groups, DROP_TABLES: (DROP_TABLES,)}
         if options.workload == LOCK_TYPES:
             groups = {**groups, forces.FORCE: (forces.FORCE,)}
+        if options.workload == LONG_LIVED:
+            groups = {**groups, rewinds.REWIND: (rewinds.REWIND,)}
         if options.mutant and options.mutant not in sql_mutants.BY_NAME:
             raise Unavailable(
                 f"a store has no mutant {options.mutant!r}; it has {', '.join(sql_mutants.BY_NAME)}"
             )
         kinds = plan.parse_kinds(options.nemesis, groups)
-        if options.workload not in STORE_WORKLOADS:
+        if options.workload not in (*STORE_WORKLOADS, LONG_LIVED):
             raise Unavailable(
-                f"a store has no {options.workload}; it has {', '.join(STORE_WORKLOADS)}"
+                f"a store has no {options.workload}; it has {', '.join(STORE_WORKLOADS)}, {LONG_LIVED}"
             )
         self._recreate_directory()
         store = await stack.enter_async_context(stores.run_store(options.store, self._directory))
         address = store.address
+        self._checks_endings = address.capabilities.store in endings.STORES
         if self._payments is not None and address.capabilities.calls is SupportedOperations.LOCKS:
             raise Unavailable(
                 f"the workload {options.workload} needs done records; use a cluster, postgresql, mysql, mariadb or sqlite"
@@ -204,6 +216,9 @@ class LiveRun:
         nemesis = ClientNemesis(clients, result, self._say, lambda: self._world.now)
         for kind, disturb in store.faults.items():
             nemesis.add_server_fault(kind, disturb)
+        if store.backup is not None:
+            rewinder = rewinds.Rewinder(store.backup, address.url, store.turn)
+            nemesis.add_server_fault(rewinds.REWIND, rewinder.rewind)
         if DROP_TABLES in kinds and self._payments is not None:
             backend = self._payments.backend
             backend.prepare_for_loss()
@@ -330,6 +345,8 @@ class LiveRun:
         await clients.restart_exited()
         await asyncio.sleep(quiet_seconds)
         phases = (begin, healing, world.now)
+        if self._checks_endings:
+            await self._check_endings(clients, urls)
         await clients.stop()
         for error in clients.harness_errors:
             say(f"error in the harness: {error}")
@@ -361,6 +378,25 @@ class LiveRun:
         if self._payments is not None:
             self._payments.backend.fault_rate = 0.0
 
+    async def _check_endings(self, clients: ClientPool, urls: list[str]) -> None:
+        """End the callers, and check that their open clients leave nothing behind."""
+        result = self._result
+        self._say("the callers end, and their clients stay open")
+        if not await clients.end_callers():
+            result.doubts.append("some callers did not end, so the endings could not be checked")
+            return
+        ended_at = self._world.now
+        keys = set(read_histories(self._directory.glob("*.jsonl")).keys())
+        patience = endings.compute_patience(self._mix.ttl_ms[1] / MS_PER_SECOND)
+        try:
+            async with holdfast.connect(urls) as judge:
+                result.violations += await endings.check(judge, keys, patience)
+        except holdfast.HoldfastError as error:
+            result.doubts.append(f"the endings could not be checked: {error!r}")
+        else:
+            seconds = (self._world.now - ended_at) / SECOND
+            result.facts.append(f"endings of {len(keys)} keys checked within {seconds:.1f} s")
+
     async def _run_final_check(self, urls: list[str]) -> None:
         """Acquire and release every key with a new client, which then finishes the payments."""
         mix, world, rng = self._mix, self._world, Rng(self._options.seed, "last word")
@@ -389,4 +425,7 @@ class LiveRun:
             result.violations += self._payments.audit.violations
             result.payments = self._payments.audit.counts
             result.fired.update(self._payments.worker_faults())
-        await asyncio.to_thread(verdicts.check_history, result, tokens_rise=tokens_rise)
+        keeps_locks = self._mix.name != LONG_LIVED  # its store goes back, and it forces holds
+        await asyncio.to_thread(
+            verdicts.check_history, result, tokens_rise=tokens_rise, keeps_locks=keeps_locks
+        )

@@ -1,4 +1,4 @@
-"""Deliberate bugs for the clients of a SQL store. A live run of `lock-types` with one of them must be judged invalid.
+"""Deliberate bugs for the clients of a store. A live run of a suitable workload with one of them must be judged invalid.
 
 Each function plants its bug for the rest of the process. It imports the store itself, because SQLAlchemy is optional.
 """
@@ -42,6 +42,11 @@ def overlook_holder() -> None:
     mock.patch.object(sqlite, "_DECIDE", _rebuild(sqlite, changes)["_DECIDE"]).start()
 
 
+def strand_revived_holds() -> None:
+    """Never look for the holds and waits that a store has brought back, on Redis too. The fault `rewind` exposes this."""
+    mock.patch("holdfast.sessions.revivals.RevivalSearch.look_if_needed").start()
+
+
 def _rebuild(module: ModuleType, changes: dict[str, str]) -> dict[str, Any]:
     """Return the globals of a copy of `module`, with `changes` made to its source."""
     source = inspect.getsource(module)
@@ -57,4 +62,5 @@ BY_NAME: Final = {
     "extra-permit": grant_extra_permit,
     "unrenewed-group": keep_group_deadline,
     "overlooked-holder": overlook_holder,
+    "stranded-holds": strand_revived_holds,
 }

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import signal
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,7 +20,8 @@ from holdfast.stores.capabilities import Fencing
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
-from holdfast_jepsen.live.processes import is_stopped, list_children
+from holdfast_jepsen.live.processes import pause_with_children
+from holdfast_jepsen.live.rewinds import Backup, DiskSnapshot, SqliteBackup
 from holdfast_jepsen.servers import CannotStart, TemporaryServer
 from holdfast_jepsen.units import SECOND
 
@@ -74,9 +73,11 @@ class Store:
     loses_data: bool = False
     """Whether the store's faults may lose acknowledged writes, as its capabilities declare."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """The lock that a fault of a SQL database holds, so that it does not meet a server that another fault has stopped."""
+    """The lock that a fault of the server holds, so that it does not meet a server that another fault has stopped."""
     limited_url: str | None = None
     """The address with `CONNECTION_LIMIT`, for a database server that the run has started."""
+    backup: Backup | None = None
+    """The means of the fault `rewind`, for a store that the run has started."""
 
     @property
     def tokens_rise(self) -> bool:
@@ -117,7 +118,8 @@ async def run_store(kind_or_address: str, directory: Path) -> AsyncIterator[Stor
             address = _parsed(kind_or_address)
             yield Store(address, f"{address.shown}, whose server is left alone")
         elif kind_or_address == "sqlite":
-            yield Store(_parsed(f"sqlite:///{directory / 'locks.db'}"), "a file")
+            file = directory / "locks.db"
+            yield Store(_parsed(f"sqlite:///{file}"), "a file", backup=SqliteBackup(file))
         elif kind_or_address == "redis":
             yield await _start_redis(stack)
         else:
@@ -158,9 +160,14 @@ class DatabaseFaults:
 
     def build_store(self, url: str) -> Store:
         """Return the store at `url` on this server, with both faults."""
-        faults = {"kill": self._kill, "pause": self._pause}
-        limited_url = f"{url}?{CONNECTION_LIMIT}"
-        return Store(_parsed(url), "one server", faults, turn=self._turn, limited_url=limited_url)
+        return Store(
+            _parsed(url),
+            "one server",
+            {"kill": self._kill, "pause": self._pause},
+            turn=self._turn,
+            limited_url=f"{url}?{CONNECTION_LIMIT}",
+            backup=DiskSnapshot(self._server),
+        )
 
     async def _kill(self, fault: Fault, note: Callable[[str], None]) -> bool:
         async with self._turn:
@@ -177,21 +184,10 @@ class DatabaseFaults:
             self._was_paused = True
             note(f"SIGSTOP every process of the server for {seconds:.1f} s")
             assert self._server.process is not None
-            parent = self._server.process.pid
-            with contextlib.ExitStack() as resuming:
-                # A stopped parent neither starts nor reaps a child, so the ids of its children stay valid.
-                _stop_until_exit(parent, resuming)
-                stopped = await is_stopped(parent)
-                for child in list_children(parent) if stopped else ():
-                    _stop_until_exit(child, resuming)
+            async with pause_with_children(self._server.process.pid) as stopped:
                 await asyncio.sleep(seconds)
             note("SIGCONT")
         return stopped
-
-
-def _stop_until_exit(pid: int, stack: contextlib.ExitStack) -> None:
-    os.kill(pid, signal.SIGSTOP)
-    stack.callback(os.kill, pid, signal.SIGCONT)
 
 
 async def _start_database(scheme: str, stack: contextlib.AsyncExitStack) -> Store:
@@ -221,7 +217,7 @@ class RedisPair:
         self._servers = servers
         self._primary, self._replica = servers
         self._address = self._primary
-        self._turn = asyncio.Lock()
+        self.turn = asyncio.Lock()
 
     @property
     def url(self) -> str:
@@ -245,23 +241,42 @@ class RedisPair:
         Time 0: a key is free, and replication is cut. Time 1: the primary grants the key. Time 2: the primary is killed. Time 3:
         clients reach the replica, where the key is free. Each step awaits the previous one. Without a grant, nothing is killed.
         """
-        async with self._turn:
+        async with self.turn:
             old, new = self._primary, self._replica
             key = await self._wait_for_unreplicated_grant(old, new)
             if key is None:
                 await self._network.heal([(old, new)])
                 return False
-            await asyncio.to_thread(self._servers[old].kill)
-            await self._execute(new, "REPLICAOF", "NO", "ONE")
+            await self._promote_replica()
             is_lost = key in await self._free_keys(new)
-            self._primary, self._replica = new, old
-            self._network.redirect_clients(self._address, new)
             note(f"{old} is killed after it has granted {key}, and {new} takes over without that")
-            await self._network.heal([(old, new)])
+            await self._lead_clients_to_primary()
             await asyncio.sleep(fault.duration / SECOND)
-            await asyncio.to_thread(self._servers[old].start)
-            await self.start_replication()
+            await self._restart_replica()
         return is_lost
+
+    async def take(self) -> None:
+        """Cut replication, so that the replica keeps the present state. With `restore`, this makes the pair a `Backup`."""
+        await self._network.cut([(self._primary, self._replica)])
+
+    async def restore(self) -> None:
+        """Fail over to the replica, which lacks everything since `take`."""
+        await self._promote_replica()
+        await self._lead_clients_to_primary()
+        await self._restart_replica()
+
+    async def _promote_replica(self) -> None:
+        await asyncio.to_thread(self._servers[self._primary].kill)
+        await self._execute(self._replica, "REPLICAOF", "NO", "ONE")
+        self._primary, self._replica = self._replica, self._primary
+
+    async def _lead_clients_to_primary(self) -> None:
+        self._network.redirect_clients(self._address, self._primary)
+        await self._network.heal([(self._replica, self._primary)])
+
+    async def _restart_replica(self) -> None:
+        await asyncio.to_thread(self._servers[self._replica].start)
+        await self.start_replication()
 
     async def _wait_for_unreplicated_grant(self, old: str, new: str) -> str | None:
         """Cut replication while a key is free on the replica, and return that key once the primary grants it; None on timeout."""
@@ -304,5 +319,11 @@ async def _start_redis(stack: contextlib.AsyncExitStack) -> Store:
         await _start(servers[name], stack)
     pair = RedisPair(network, servers)
     await pair.start_replication()
-    faults = {"failover": pair.fail_over}
-    return Store(_parsed(pair.url), "a primary and a replica", faults, loses_data=True)
+    return Store(
+        _parsed(pair.url),
+        "a primary and a replica",
+        {"failover": pair.fail_over},
+        loses_data=True,
+        turn=pair.turn,
+        backup=pair,
+    )

@@ -62,10 +62,14 @@ class LiveResult:
         return "invalid" if self.violations else "unknown" if self.doubts else "valid"
 
 
-def check_history(result: LiveResult, *, tokens_rise: bool = True) -> None:
-    """Run the checkers of locks. With `tokens_rise`, fencing tokens must increase across keys, and not only within each key."""
-    # Nothing is promised of locks and sessions whose tables were dropped.
-    locks = History() if result.fired[DROP_TABLES] else result.history
+def check_history(
+    result: LiveResult, *, tokens_rise: bool = True, keeps_locks: bool = True
+) -> None:
+    """Run the checkers of locks. With `tokens_rise`, fencing tokens must increase across keys, and not only within each key.
+
+    Without `keeps_locks`, and if the tables were dropped, nothing is promised of locks and sessions, so only tokens are checked.
+    """
+    locks = result.history if keeps_locks and not result.fired[DROP_TABLES] else History()
     result.violations += ordering.check_mutual_exclusion(locks)
     result.violations += ordering.check_token_order(result.history) if tokens_rise else []
     result.violations += ordering.check_session_lifetimes(locks)

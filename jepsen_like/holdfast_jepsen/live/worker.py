@@ -1,6 +1,7 @@
 """A client process of a live run: `python -m holdfast_jepsen.live.worker SPECIFICATION`, where the argument is a JSON object.
 
-The process runs its workload and writes its history to a file until it receives SIGTERM or is killed.
+The process runs its workload and writes its history to a file until it receives SIGTERM or is killed. When `END_CALLERS_FILE`
+appears beside that file, the process finishes its calls, creates a file with `IDLE_SUFFIX`, and keeps its client open.
 """
 
 from __future__ import annotations
@@ -13,19 +14,24 @@ import sys
 import traceback
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.capabilities import SQL_STORES
 from holdfast_jepsen.live import fast_grants, sql_mutants
 from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock
 from holdfast_jepsen.live.ledger import create_shop
 from holdfast_jepsen.live.payments import LiveProcess
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.workload import catalog as workloads
+from holdfast_jepsen.workload import long_lived
 from holdfast_jepsen.workload.once.worker import Worker, shorten_payment_waits
 
 if TYPE_CHECKING:
     from holdfast_jepsen.workload.parameters import WorkloadParameters
+
+END_CALLERS_FILE: Final = "end-callers"
+IDLE_SUFFIX: Final = ".idle"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +77,8 @@ LONG_WORK_MS = (400, 1000)
 
 def live_workload_parameters(workload: str, seed: int, *, on_store: bool) -> WorkloadParameters:
     """Return the workload parameters for a live run, which every process derives identically from the seed."""
+    if workload == long_lived.LONG_LIVED:
+        return long_lived.PARAMETERS
     mix = workloads.make(workload, Rng(seed, "live workload"))
     mix = replace(mix, think_ms=THINK_AND_WORK_MS, overstay=OVERSTAY_CHANCE)
     if workload not in workloads.LEDGER_KEYS:
@@ -79,12 +87,17 @@ def live_workload_parameters(workload: str, seed: int, *, on_store: bool) -> Wor
     return mix.for_store() if on_store else mix
 
 
-async def _work(client: LiveClient, backend: str, directory: Path) -> None:
-    if not backend:
+async def _work(client: LiveClient, backend: str, history: Path, *, is_on_sql: bool) -> None:
+    """Run the workload until its callers are told to end, and then stay idle."""
+    if client.mix.name == long_lived.LONG_LIVED:
+        await long_lived.Callers(client, has_records=is_on_sql).run()
+    elif backend:
+        with shorten_payment_waits(client.mix):
+            await Worker(client, LiveProcess(backend, history.parent)).run()
+    else:
         await workloads.run_workload(client)
-        return
-    with shorten_payment_waits(client.mix):
-        await Worker(client, LiveProcess(backend, directory)).run()
+    history.with_suffix(IDLE_SUFFIX).touch()
+    await asyncio.Event().wait()
 
 
 async def run_client(specification: ClientSpecification) -> NoReturn:
@@ -113,8 +126,10 @@ async def run_client(specification: ClientSpecification) -> NoReturn:
         rng=Rng(specification.seed, specification.name),
         ledger_services=create_shop(mix, path.parent, specification.seed),
         rate=specification.rate,
+        accepts_work=lambda: not path.with_name(END_CALLERS_FILE).exists(),
     )
-    working = asyncio.ensure_future(_work(client, specification.backend, path.parent))
+    is_on_sql = store is not None and store.capabilities.store in SQL_STORES
+    working = asyncio.ensure_future(_work(client, specification.backend, path, is_on_sql=is_on_sql))
     ending = asyncio.ensure_future(ended.wait())
     try:
         await asyncio.wait({working, ending}, return_when=asyncio.FIRST_COMPLETED)

@@ -170,13 +170,15 @@ async def _hold_forever(client: Client, ttl_ms: int, key: str) -> None:
 
 
 async def _run_sessions(client: Client) -> None:
-    """Open and close `AsyncClient` instances in an endless loop, each with a random TTL and one or two workload tasks."""
+    """Open and close `AsyncClient` instances, each with a random TTL and one or two workload tasks. The last one stays open."""
     mix, rng = client.mix, client.rng
     do = ROUNDS.get(mix.name, _run_default_round)
     while True:
         library = client.connect(rng.between(*mix.ttl_ms))
         tasks = [_run_rounds(client, library, do) for _ in range(2 if rng.chance(mix.pairs) else 1)]
         await asyncio.gather(*tasks)
+        if not client.accepts_work():
+            return
         await library.aclose()
         admission = library._core.requester.admission
         if taken := admission.capacity.places - admission.places.free:
@@ -189,7 +191,7 @@ async def _run_rounds(client: Client, library: AsyncClient, do: RoundFunction) -
     The other tasks of the client process use the same `library`, and so the same session.
     """
     mix, rng = client.mix, client.rng
-    while True:
+    while client.accepts_work():
         await asyncio.sleep(rng.between(*mix.think_ms) / 1000)
         if rng.chance(mix.close):
             return

@@ -96,6 +96,8 @@ class Client:
     ledger_services: LedgerServices | None = None
     """The ledger and message queue shared by the workers, in a ledger workload."""
     before_sending: Callable[[], None] = lambda: None
+    accepts_work: Callable[[], bool] = lambda: True
+    """Returns whether the workload may begin another call. Once it may not, its tasks end without closing their clients."""
 
     def __post_init__(self) -> None:
         self._library_rng = Rng(self.rng.bits(), self.name)

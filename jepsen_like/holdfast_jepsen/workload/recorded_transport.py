@@ -35,6 +35,8 @@ class RecordedTransport:
         self._inner = inner
         self._recorder = recorder
         self._is_shared = is_shared
+        self.can_go_back: bool = getattr(inner, "can_go_back", False)
+        """Whether the library searches the store for holds that a failover has revived."""
         for name in OPTIONAL_METHODS:  # since Python 3.12, protocol checks ignore `__getattr__`
             if hasattr(inner, name):
                 setattr(self, name, getattr(inner, name))

@@ -33,8 +33,9 @@ def test_short_run_on_sqlite_beside_older_clients_is_valid(tmp_path, checkout):
 
 @pytest.mark.release
 @pytest.mark.parametrize("store", SERVERS)
-def test_run_on_a_server_beside_older_clients_is_valid(tmp_path, checkout, store):
-    options = ("--store", store, "--time", "30", "--beside", str(checkout("0.5.0")))
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
+def test_run_on_a_server_beside_older_clients_is_valid(tmp_path, checkout, store, release):
+    options = ("--store", store, "--time", "30", "--beside", str(checkout(release)))
     done = live(*WORKLOAD, *options, out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -112,6 +113,16 @@ def test_force_may_end_another_lock_only_of_an_older_client(holder, verdict):
 def test_force_may_end_the_readers_that_it_lists_or_without_a_response_all(released, verdict):
     grants = [grant("c1", "a", 1, fence=1), grant("c2", "a", 2, fence=1), grant("c3", "a", 3)]
     assert judge_force(grants, released) == verdict
+
+
+def test_force_of_an_older_reader_may_end_the_readers_that_it_lists():
+    grants = [grant("old1", "a", 1, fence=1), grant("c2", "a", 2, fence=1), grant("c3", "a", 3)]
+    assert judge_force(grants, (1, 2)) == "valid"
+
+
+def test_older_clients_run_lock_types_only_if_their_release_has_it(checkout):
+    assert older_clients.choose_workload(checkout("0.5.0"), "lock-types") == "several-keys"
+    assert older_clients.choose_workload(checkout("0.6.0"), "lock-types") == "lock-types"
 
 
 def test_force_ends_a_hold_on_all_its_keys():

@@ -109,7 +109,7 @@ def add_to_history(history: History, forces: list[Force]) -> None:
         if asked.session in older_sessions:
             added.append(replace(possible, kind="end", keys=(), token=0))
             tokens |= {token for token, each in grants.items() if each.session == asked.session}
-        elif seen.shared and not seen.limit:
+        if seen.shared and not seen.limit:
             tokens |= set(force.released) or _find_fellow_readers(history, asked)
         for token in sorted(tokens):
             if token in force.released and token in grants:

@@ -144,7 +144,7 @@ class Worker:
         client.recorder.observer = self._library_step
 
     async def run(self) -> None:
-        """Consume messages with one or two tasks, and perhaps reconcile, until the process ends."""
+        """Consume messages with one or two tasks, and perhaps reconcile, while the client accepts work."""
         mix, rng = self._client.mix, self._client.rng
         library = self._client.connect(self._ttl_ms)
         loops = [self._consume(library) for _ in range(2 if rng.chance(mix.pairs) else 1)]
@@ -188,7 +188,7 @@ class Worker:
 
     async def _consume(self, library: holdfast.AsyncClient) -> None:
         mix, rng = self._client.mix, self._client.rng
-        while True:
+        while self._client.accepts_work():
             await asyncio.sleep(rng.between(*mix.think_ms) / 1000)
             delivery = msgspec.json.decode(await self._process.send(Request("take")), type=Delivery)
             self._fault_rate = delivery.fault_rate
@@ -317,7 +317,7 @@ class Worker:
     # -- reconcile
 
     async def _reconcile_periodically(self, library: holdfast.AsyncClient) -> None:
-        while True:
+        while self._client.accepts_work():
             await asyncio.sleep(self._client.rng.uniform(*PASS_PAUSE_LIFETIMES) * self._lifetime)
             await self._run_cancellable(self._reconcile(library))
 
