@@ -271,7 +271,8 @@ class AsyncClient(ClusterCalls, RefusesAwait):
     ) -> Lock[SharedGrant]:
         """Create a shared (read) lock, which admits any number of readers and no exclusive holder.
 
-        A reader that arrives after a waiting writer queues behind it. Concurrent readers have the same `fence`.
+        A reader that arrives after a waiting writer queues behind it, unless its task or thread already reads the keys: it then
+        enters that lock again, as with `reentrant=True`. Concurrent readers have the same `fence`.
 
         Args:
             keys: One key, or several that are granted atomically.

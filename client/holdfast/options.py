@@ -83,7 +83,8 @@ class LockOptions:
     * `context`: A short note that operators see, followed by the name of the task or thread. On SQL and Redis, each lock has its
       own note. A cluster and `memory://` detect deadlocks by this text, so there it describes the task or thread: further locks
       show the note of its first lock, or none if that had none, until it holds no lock.
-    * `reentrant`: Whether a task or thread that already holds the keys may enter again under the same grant.
+    * `reentrant`: Whether a task or thread that already holds the keys may enter again under the same grant. A shared lock
+      does so without this option if it would otherwise queue behind a writer.
     * `mode`: `"exclusive"` or `"shared"`.
     * `limit`: The number of permits, which makes a shared lock a semaphore.
     * `on_unclean`: What follows if this hold expires or is forced. `"grant"` serves the next waiter, `"delay"` closes the
@@ -155,6 +156,11 @@ class LockOptions:
     def is_bounded(self) -> bool:
         """Whether `max_hold` or `progress_within` limits the hold."""
         return self.max_hold is not None or self.progress_within is not None
+
+    @property
+    def is_reader(self) -> bool:
+        """Whether the lock is shared, and no permit of a semaphore."""
+        return self.mode == "shared" and self.limit is None
 
     @property
     def has_transaction(self) -> bool:

@@ -12,6 +12,7 @@ from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
+    from concurrent.futures import Future
 
     from conformance.conftest import Raw
     from holdfast_jepsen.raw_calls import RawResponse
@@ -102,6 +103,47 @@ async def test_readers_share_and_a_writer_waits_for_all(
     grant = writer.grant_of(key)
     assert grant is not None
     assert grant.fence > second.token
+
+
+@pytest.mark.parametrize("wait", [0, None])
+async def test_nested_reader_enters_its_own_lock_only_while_a_writer_waits(
+    clients: Clients, key: str, queue_is: QueueIs, wait: float | None
+) -> None:
+    reader, writer = clients(), clients()
+    async with reader.shared(key) as outer:
+        async with reader.shared(key, wait=wait) as inner:
+            holders = (await reader.read_lock(key)).holders
+            assert [each.token for each in holders] == [outer.token, inner.token]
+        writing = asyncio.create_task(writer.acquire_lock(key, wait=30.0))
+        await queue_is(key, 1)
+        async with reader.shared(key, wait=wait) as inner:
+            assert inner is outer
+        async with reader.shared([key, f"{key}/more"], wait=wait) as wider:
+            assert wider.fences == {key: outer.fence, f"{key}/more": wider.token}
+        lock = await reader.read_lock(key)
+        assert ([each.token for each in lock.holders], lock.queue_length) == ([outer.token], 1)
+    assert await writing
+
+
+async def test_blocking_nested_reader_passes_a_writer_of_several_keys(
+    clients: Clients, address: str, key: str, queue_is: QueueIs
+) -> None:
+    loop = asyncio.get_running_loop()
+
+    async def write() -> int:
+        async with clients().lock([f"{key}/more", key], wait=30.0) as grant:
+            return grant.token
+
+    def read() -> Future[int]:
+        with holdfast.connect_sync(address) as reader, reader.shared(key) as outer:
+            writing = asyncio.run_coroutine_threadsafe(write(), loop)
+            asyncio.run_coroutine_threadsafe(queue_is(key, 1), loop).result(30.0)
+            with reader.shared(key, wait=30.0) as inner:
+                assert inner is outer
+            assert not writing.done()
+        return writing
+
+    assert await asyncio.wrap_future(await asyncio.to_thread(read))
 
 
 async def test_a_semaphore_has_as_many_holders_as_permits(clients: Clients, key: str) -> None:

@@ -505,6 +505,21 @@ def test_commit_in_a_block_does_not_free_its_borrowed_keys(shop, earlier, begins
 
 
 @both
+@pytest.mark.parametrize("keys", ["k", ["k", "j"]])
+def test_transaction_keeps_the_key_that_its_nested_reader_took_behind_a_writer(shop, keys):
+    def write():
+        with shop.hf.lock("k", wait=50) as grant:
+            return grant.token
+
+    with shop.database.begin():
+        with shop.hf.shared("k") as outer:
+            writer = start_waiting(shop, write, "k")
+            assert take(shop, keys, mode="shared", wait=50).fence_for("k") == outer.fence
+        assert [each.token for each in shop.hf.read_lock("k").holders] == [outer.token]
+    assert writer.result(50) > outer.token
+
+
+@both
 def test_shared_keys_keep_their_fence_and_permit_and_cannot_become_exclusive(shop):
     with shop.database.begin():
         first = take(shop, mode="shared")

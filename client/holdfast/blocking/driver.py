@@ -140,8 +140,11 @@ class BlockingDriver:
 
     def _may_acquire_directly(self, call: AcquireCall) -> bool:
         """Return whether the call needs nothing that only the event loop does."""
-        if call.options is not DEFAULTS and _needs_reuse_or_own_session(call.options):
-            return False
+        if call.options is not DEFAULTS:
+            if _needs_reuse_or_own_session(call.options):
+                return False
+            if self._holds.find_read_holds(call.keys, call.options, call.holder):
+                return False  # a nested reader must not queue
         if tracing.recorder is not None:
             return False  # the loop records the spans
         if not self._requester.admission.is_clear(call.keys):
@@ -183,7 +186,9 @@ class BlockingDriver:
                 hold.record.hold = hold
         if snapshots.readers and not hold.is_attempt:
             snapshots.warn_of_old_snapshot(hold)
-        return not self._thread.is_stopped and hold.enter(user)
+        if self._thread.is_stopped:
+            return False
+        return hold.enter_again(user) if hold.is_reentered else hold.enter(user)
 
     def give_back(self, hold: ClientHold, user: object) -> None:
         """Cancel the acquire, or release the lock, in the background when `user` has done no work under it. Safe to repeat."""

@@ -14,7 +14,7 @@ another holder waits like any other caller. The first row that applies gives the
     the thread holds a lock    and                                                       the holder
     of this context            another job has acquired it with `transaction=`           (see the last three rows)
     of this context            this job has acquired it, or a transaction keeps it       the holder of that lock
-    of this context            the call has no wait, or is reentrant                     the holder of that lock
+    of this context            the call is reentrant, or has no wait and is no reader    the holder of that lock
     under its own identity     the thread runs an event loop, which a wait would block   the thread
     under its own identity                                                               a new identity
     otherwise                                                                            the thread
@@ -83,9 +83,10 @@ def _should_share_holder(hold: ClientHold, options: LockOptions, job: object) ->
     """Return whether a call shares the holder of `hold`, a lock of its own context and thread.
 
     The jobs of a pool may share their thread's context, as with `run_in_executor`. So a call that would wait shares the holder
-    only if its own job has acquired the lock, or an open transaction keeps it.
+    only if its own job has acquired the lock, or an open transaction keeps it. So does a reader, which could otherwise pass a
+    waiting writer under another job's lock.
     """
     if hold.kept is not None and not hold.is_attempt:
         return hold.job is job  # another job must name the transaction to share its lock
-    would_wait = options.wait_seconds > 0 and not options.reentrant
-    return not would_wait or hold.job is job or hold.kept is not None
+    needs_own_job = (options.wait_seconds > 0 or options.is_reader) and not options.reentrant
+    return not needs_own_job or hold.job is job or hold.kept is not None

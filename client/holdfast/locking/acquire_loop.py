@@ -34,7 +34,7 @@ from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.errors import Refused, SessionLost
 from holdfast.grant import hold_of, running_grant
 from holdfast.locking import snapshots
-from holdfast.locking.acquire_request import NO_WAIT, AcquireRequest, Lapse
+from holdfast.locking.acquire_request import NO_WAIT, NOT_WAITING, AcquireRequest, Lapse, WaitEnds
 from holdfast.locking.waiter import Waiter
 from holdfast.options import DEFAULTS
 from holdfast.protocol.decoding import decode_problem
@@ -80,13 +80,23 @@ class Takeover(NamedTuple):
 
 
 class AcquireLoop:
-    """The state of one acquire on the event loop. `takeover` is given if the caller is a blocking one."""
+    """The state of one acquire on the event loop. `takeover` is given if the caller is a blocking one.
 
-    def __init__(self, steps: AcquireSteps, call: AcquireCall, takeover: Takeover | None) -> None:
+    Without `may_queue`, a call with a wait is refused like one without. Its wait then only lets it outlast an outage.
+    """
+
+    def __init__(
+        self,
+        steps: AcquireSteps,
+        call: AcquireCall,
+        takeover: Takeover | None,
+        may_queue: bool = True,
+    ) -> None:
         self._steps = steps
         self._admission = steps.requester.admission
         self._clock = steps.requester.clock
         self._call = call
+        self._may_queue = may_queue
         self._wait_seconds = 0.0
         self._has_dedicated_session = False
         if call.options is not DEFAULTS:
@@ -96,7 +106,7 @@ class AcquireLoop:
         self._begun_request: AcquireRequest | None = None
         """The request that a blocking caller has begun, until the loop continues it."""
         if takeover is None:
-            self._started_at = self._clock.now()
+            self._started_at = self._clock.now() if call.started_at is None else call.started_at
         else:
             self._started_at = takeover.started_at
             self._begun_request = takeover.request
@@ -119,7 +129,7 @@ class AcquireLoop:
             await self._queue_for_place()
             self._wait_from = self._clock.now()  # so that a long batch costs no call its lock
         try:
-            if self._wait_seconds > 0:
+            if self._wait_seconds > 0 and self._may_queue:
                 self._pass_place_to_waiter()
             while True:
                 if self._waiter is not None:
@@ -185,7 +195,7 @@ class AcquireLoop:
         try:
             if not request.register():
                 return Lapse.LAPSED
-            ends = NO_WAIT if self._waiter is None else self._waiter.find_wait_ends()
+            ends = self._find_wait_ends() if self._wait_seconds > 0 else NO_WAIT
             sending = request.send(ends)
             if tracing.recorder is not None and ends.at_store > self._clock.now():
                 sending = tracing.recorder.trace_wait(sending, self._call.keys)
@@ -199,6 +209,11 @@ class AcquireLoop:
                 request.withdraw()
             if self._has_dedicated_session:
                 request.session.stop_accepting_acquires()  # so that it ends with its only hold
+
+    def _find_wait_ends(self) -> WaitEnds:
+        if self._waiter is None:
+            return WaitEnds(at_store=NOT_WAITING, of_caller=self._find_end_of_wait())
+        return self._waiter.find_wait_ends()
 
     def _find_open_session(self) -> Session | None:
         if self._has_dedicated_session:
@@ -263,7 +278,9 @@ class AcquireLoop:
 
     def _find_end_of_wait(self) -> float:
         """Return the time at which the caller's wait ends. For a call without a wait, that time has passed."""
-        return self._wait_from if self._waiter is None else self._waiter.deadline.ends_at
+        if self._waiter is None:
+            return self._wait_from + self._wait_seconds
+        return self._waiter.deadline.ends_at
 
 
 def rank_new_acquire() -> float:

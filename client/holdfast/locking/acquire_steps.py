@@ -65,6 +65,8 @@ class AcquireCall(msgspec.Struct, frozen=True, eq=False):
     """What will use the lock: a `with` block, or `MANUAL` for `acquire_lock`. The lock is released when its last user leaves."""
     stop_body: Callable[[], object] | None = None
     """The function that stops the user's code if the lock is lost."""
+    started_at: float | None = None
+    """The time from which the wait counts, if the call has already run an acquire loop."""
 
 
 class AcquireSteps:

@@ -5,10 +5,20 @@
     has one lender with all the keys                             enters that lock, and sends nothing
     has several lenders with all the keys, and `transaction=`    enters the newest, which borrows from the others
     has lenders for only some of the keys                        borrows those, and requests the others
+    is a reader, and already reads some of the keys              asks without queueing; see below
     otherwise                                                    requests them (`acquire_loop.py`), or is refused its own lock
 
 A database transaction *keeps* its locks with `transaction=`, and those of a `once` call that has returned inside it, until it ends.
 Such a lock is a *lender* of its keys to the later calls of that transaction, which would otherwise wait for their own commit.
+
+A *nested reader* must never queue for a key that it already reads:
+
+    time 0  a function takes k as a reader
+    time 1  a writer waits for k, and so for that function
+    time 2  the function's helper takes k as a reader; in the queue it would wait for the writer, and so for itself
+
+So it first asks without queueing, which gives it a lock of its own unless something is in its way. If it is refused for waiters,
+it enters the caller's lock. If that has only some of the keys, it is their lender, and the reader waits for the others alone.
 """
 
 from __future__ import annotations
@@ -19,11 +29,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
-from holdfast import tracing
+from holdfast import tracing, wire
+from holdfast.errors import NotAcquired
 from holdfast.grant import wrap_hold
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
-from holdfast.options import BorrowingOptions, SkippableOptions
+from holdfast.options import DEFAULTS, BorrowingOptions, SkippableOptions
 from holdfast.sessions.hold import MANUAL
 
 if TYPE_CHECKING:
@@ -75,22 +86,77 @@ class Acquirer:
         if tracing.recorder is not None:
             work = partial(self._reuse_or_request, call, takeover)
             return tracing.recorder.trace_acquire(work, keys, _expects_refusals(call))
-        if options.reentrant or self._holds.by_key:  # every lender is in that index
+        # Every lender is in the index by key.
+        if self._holds.by_key or (options is not DEFAULTS and self._may_reenter(call)):
             return self._reuse_or_request(call, takeover)
         return AcquireLoop(self.steps, call, takeover).run()
+
+    def _may_reenter(self, call: AcquireCall) -> bool:
+        options = call.options
+        return options.reentrant or (options.is_reader and self._holds.is_holding(call.holder))
 
     async def _reuse_or_request(self, call: AcquireCall, takeover: Takeover | None) -> ClientHold:
         lenders = self._holds.find_lenders(call.keys, call.options, call.holder)
         if lenders and any(key not in lenders for key in call.keys):
             return await self._borrow_and_request_rest(call, takeover, lenders)
         held = self._find_hold_to_enter(call, lenders)
-        if held is not None:
-            held.is_reentered = True
-            held.is_unclean_on_error |= call.options.unclean_on_error
-            if takeover is not None or held.enter(call.user, call.stop_body):
-                return held
-            held.give_back(call.user)  # it has just been lost
+        if held is not None and _try_to_enter(held, call, takeover):
+            return held
+        if self._holds.find_read_holds(call.keys, call.options, call.holder):
+            return await self._acquire_for_nested_reader(call, takeover)
         return await AcquireLoop(self.steps, call, takeover).run()
+
+    async def _acquire_for_nested_reader(
+        self, call: AcquireCall, takeover: Takeover | None
+    ) -> ClientHold:
+        """Acquire shared keys of which the caller already reads some, without queueing for those."""
+        started_at = self._requester.clock.now() if call.started_at is None else call.started_at
+        try:
+            return await AcquireLoop(self.steps, call, takeover, may_queue=False).run()
+        except NotAcquired as refusal:
+            if not _may_go_on(refusal, call.options):
+                raise
+            is_behind_waiters = _is_only_behind_waiters(refusal)
+        call = replace(call, started_at=started_at)
+        # The caller's locks are looked up again, because they may have ended meanwhile.
+        own = self._holds.find_read_holds(call.keys, call.options, call.holder)
+        if own and any(key not in own for key in call.keys):
+            return await self._borrow_for_nested_reader(call, takeover, own)
+        if not (own and is_behind_waiters):
+            return await AcquireLoop(self.steps, call, takeover).run()
+        held = self._join_read_holds(call, own)
+        if _are_in_use(own, borrower=held) and _try_to_enter(held, call, takeover):
+            return held
+        return await self._reuse_or_request(call, takeover)
+
+    def _join_read_holds(self, call: AcquireCall, own: dict[str, ClientHold]) -> ClientHold:
+        """Return the newest of the caller's locks `own`. If there are others, it borrows their keys, and gets a new grant."""
+        newest = max(own.values(), key=lambda each: each.token)
+        if len(set(own.values())) > 1:
+            for other in own.values():
+                other.is_reentered = True
+                newest.borrow_from(other)
+            grant = self.steps.allocate_grant(call.options)
+            wrap_hold(grant, newest)
+            _show_borrowed_keys(grant, tuple(dict.fromkeys(call.keys + grant.keys)), own)
+        return newest
+
+    async def _borrow_for_nested_reader(
+        self, call: AcquireCall, takeover: Takeover | None, own: dict[str, ClientHold]
+    ) -> ClientHold:
+        """Acquire the keys that the caller's locks `own` lack. Start over if one of those ends during the wait."""
+        for lender in own.values():
+            lender.is_reentered = True
+        try:
+            hold = await self._borrow_and_request_rest(call, takeover, own)
+        except NotAcquired as refusal:
+            refusal.keys = call.keys
+            raise
+        if _are_in_use(own, borrower=hold):
+            return hold
+        hold.give_back(call.user)
+        hold.session.clean_up(hold)
+        return await self._reuse_or_request(call, takeover)
 
     async def _borrow_and_request_rest(
         self, call: AcquireCall, takeover: Takeover | None, lenders: dict[str, ClientHold]
@@ -121,6 +187,33 @@ class Acquirer:
         return None
 
 
+def _try_to_enter(held: ClientHold, call: AcquireCall, takeover: Takeover | None) -> bool:
+    """Enter a lock of the caller again, or leave that to a blocking caller's thread. Return False if it has just ended."""
+    held.is_reentered = True
+    held.is_unclean_on_error |= call.options.unclean_on_error
+    if takeover is not None or held.enter_again(call.user, call.stop_body):
+        return True
+    held.give_back(call.user)
+    held.session.clean_up(held)
+    return False
+
+
+def _are_in_use(lenders: Mapping[str, ClientHold], borrower: ClientHold) -> bool:
+    """Return whether `borrower` has become a user of its `lenders` before any of them was lost or released."""
+    return all(it.has_user_besides(borrower) and it.remaining() > 0.0 for it in lenders.values())
+
+
+def _may_go_on(refusal: NotAcquired, options: LockOptions) -> bool:
+    """Return whether a nested reader may still get its keys after `refusal`, under its own locks or by waiting."""
+    can_be_waited_out = refusal.code in (wire.Code.HELD, wire.Code.CLOSED)
+    return _is_only_behind_waiters(refusal) or (can_be_waited_out and options.wait_seconds > 0)
+
+
+def _is_only_behind_waiters(refusal: NotAcquired) -> bool:
+    """Return whether a reader was refused for waiters. If a writer holds a key instead, the caller's lock on it has ended."""
+    return refusal.queue_length > 0 and all(each.mode == "shared" for each in refusal.holders)
+
+
 def _expects_refusals(call: AcquireCall) -> bool:
     """Return whether the caller treats a busy lock as a normal result, as `acquire_lock` and `on_held="skip"` do."""
     if isinstance(call.options, BorrowingOptions):
@@ -131,13 +224,13 @@ def _expects_refusals(call: AcquireCall) -> bool:
 def _show_borrowed_keys(
     grant: Grant, keys: tuple[str, ...], lenders: Mapping[str, ClientHold]
 ) -> None:
-    """Add to `grant` the keys that the caller's open database transaction already holds (`lenders`).
+    """Add to `grant` the keys that the caller or its open database transaction already holds (`lenders`).
 
     The grant gets the transaction's highest fencing token, so that fenced resources accept its writes. A shared key keeps the
     fence of its readers, because a higher one would shut the other readers out.
     """
     uses = [each.kept for each in lenders.values() if each.kept is not None]
-    grant.token = max(grant.token, *(each.newest_token for each in uses))
+    grant.token = max([grant.token, *(each.newest_token for each in uses)])
     for each in uses:
         each.newest_token = grant.token
     grant.keys = keys

@@ -273,7 +273,7 @@ class ClientHold(Handover):
         """The users of the hold, outermost first, each with the function that stops its body if the lock is lost."""
         self.kept: KeptState | None = None
         self.lenders: tuple[ClientHold, ...] = ()
-        """The holds, kept by a transaction, from which this hold has borrowed keys."""
+        """The holds, of a transaction or of an outer reader, from which this hold has borrowed keys."""
         self.hooks: Hooks = NO_HOOKS
         self.context: Context | None = None
         """The context variables of the acquire, for its callbacks."""
@@ -356,6 +356,17 @@ class ClientHold(Handover):
         self.users[user] = stop_body
         return self._clock.now() < self.lease.deadline and self.deliver()
 
+    def enter_again(self, user: object, stop_body: Callable[[], object] | None = None) -> bool:
+        """Add `user` to a lock that is in use. Return False if it has ended, or is about to; then call `give_back`."""
+        return self.enter(user, stop_body) and (self.is_attempt or self.has_user_besides(user))
+
+    def has_user_besides(self, user: object) -> bool:
+        """Return whether the lock has another user. If not, the last one has left on another thread, and may be releasing it.
+
+        Call this after adding `user`. `leave` also changes the users before it counts them, so one of the two sees the other.
+        """
+        return any(each is not user for each in list(self.users))
+
     def leave(self, user: object, error: BaseException | None = None) -> bool:
         """Record that `user`, such as a `with` block, has finished with the lock. Return whether the lock must now be released.
 
@@ -386,10 +397,14 @@ class ClientHold(Handover):
         return self.list_running_users() == [user]
 
     def innermost_user(self) -> object:
-        """Return which use of a re-entered lock an explicit release ends: `acquire_lock` if it was used, or the innermost block."""
+        """Return the use that an explicit release ends: that of `acquire_lock` or `acquire()`, or else the innermost block."""
         if MANUAL in self.users:
             return MANUAL
-        users = list(self.users) if self.kept is None else self.list_running_users()
+        if self.kept is None and not self.is_reentered:
+            users = list(self.users)
+        else:
+            users = self.list_running_users()
+            users = [each for each in users if not getattr(each, "is_block", True)] or users
         return users[-1] if users else None
 
     async def release_innermost(self) -> bool:

@@ -256,6 +256,20 @@ class HoldRegistry:
                 return hold
         return None
 
+    def find_read_holds(
+        self, keys: tuple[str, ...], options: LockOptions, holder: object
+    ) -> dict[str, ClientHold]:
+        """Return, by key, the shared locks that `holder` has on the `keys` of a reader. Prefer one lock with all the keys."""
+        if not (options.is_reader and self.is_holding(holder)):
+            return {}
+        if (hold := self.find_reenterable(keys, options, holder)) is not None:
+            return dict.fromkeys(keys, hold)
+        found = self.find_lenders(keys, options, holder)
+        for key in keys:
+            if (hold := self.find_reenterable((key,), options, holder)) is not None:
+                found[key] = hold
+        return {key: hold for key, hold in found.items() if hold.response.mode == "shared"}
+
     def list_kept_holds(self, keys: Sequence[str]) -> list[ClientHold]:
         """Return the holds on any of `keys` that transactions may keep."""
         holds = [hold for key in keys for hold in list(self.by_key.get(key, {}).values())]
@@ -286,7 +300,7 @@ class HoldRegistry:
     def raise_if_self_deadlock(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, settings: Settings
     ) -> None:
-        """Raise `NotAcquired` if the holder would wait for its own lock. The cluster decides between two shared holds."""
+        """Raise `NotAcquired` if the holder would wait for its own lock. Two shared holds may fit together."""
         for key in keys:
             for hold in self._valid_holds_of_holder(key, holder):
                 if hold.response.mode == options.mode == "shared":
