@@ -3,7 +3,7 @@
 Invariants:
 * A search only reads, and follows an index over a bounded number of rows.
 * A removal gets the keys that a search has found, and checks again whatever may have changed since.
-* Conditions on other tables are scalar subqueries, which run row by row. With EXISTS instead, PostgreSQL may read a whole table.
+* Conditions on other tables run row by row (`rows/lookups.py`).
 """
 
 from __future__ import annotations
@@ -19,9 +19,15 @@ from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import due_rows, forces, groups, key_rows, once_codec
 from holdfast.stores.sql.rows.access import can_share, can_use, has_table
 from holdfast.stores.sql.rows.generations import extend_generations
+from holdfast.stores.sql.rows.lookups import has_row, select_by_index, unindexed
 from holdfast.stores.sql.rows.once_rows import build_page_start
 from holdfast.stores.sql.rows.shares import HAS_LIVE_SESSION, delete_members, list_members
-from holdfast.stores.sql.rows.statements import IS_LIVE_HOLD, IS_UNSETTLED, select_unsettled
+from holdfast.stores.sql.rows.statements import (
+    IS_LIVE_HOLD,
+    IS_LOCK_OF_RECORD,
+    IS_UNSETTLED,
+    select_unsettled,
+)
 from holdfast.stores.sql.schema.tables import (
     generations,
     locks,
@@ -76,10 +82,6 @@ class RowKind(NamedTuple):
 
     find: Callable[[Connection, Batch, str], Found]
     remove: Callable[[Connection, Batch, list[str]], bool | None]
-
-
-def _has_row(query: Select[Any]) -> ColumnElement[bool]:
-    return query.limit(1).scalar_subquery().isnot(None)
 
 
 def _read_window(
@@ -150,12 +152,13 @@ def _is_evictable(connection: Connection, batch: Batch) -> ColumnElement[bool]:
     may_last = select(1).where(
         sessions.c.id == locks.c.session, sessions.c.ended.is_(None), ~_is_old_session(batch)
     )
-    has_ended = or_(locks.c.ended.isnot(None), ~_has_row(may_last))
+    has_ended = or_(locks.c.ended.isnot(None), ~has_row(may_last))
     evictable = and_(locks.c.token <= batch.evicted_token, has_ended)
     if not can_use(connection, records):
         return evictable
     # The row of a key in doubt tells the operator how the attempt ended.
-    return and_(evictable, ~_has_row(select(1).where(records.c.key == locks.c.key, IS_UNSETTLED)))
+    record = select_by_index(select(1), records.c.key, locks.c.key)
+    return and_(evictable, ~has_row(record.where(unindexed(records.c.expires_ms).is_(None))))
 
 
 def _find_ended_holds(connection: Connection, batch: Batch, after: str) -> Found:
@@ -172,7 +175,7 @@ def _delete_ended_holds(connection: Connection, batch: Batch, keys: list[str]) -
 def _find_groups_with_lost_members(connection: Connection, _batch: Batch, after: str) -> Found:
     if not can_share(connection):
         return Found([], None)
-    is_lost = ~_has_row(select(1).where(HAS_LIVE_SESSION))
+    is_lost = ~has_row(select(1).where(HAS_LIVE_SESSION))
     return search(connection, shares.c.group_id, is_lost, after, KEYS_PER_BATCH)
 
 
@@ -207,7 +210,7 @@ def _delete_forces(connection: Connection, _batch: Batch, tokens: list[str]) -> 
 
 _HAS_REQUESTS: Final = or_(
     *(
-        _has_row(select(1).where(table.c.session == sessions.c.id).order_by(table.c.session))
+        has_row(select(1).where(table.c.session == sessions.c.id).order_by(table.c.session))
         for table in (requests, queue)
     )
 )
@@ -237,8 +240,8 @@ def _find_old_sessions(connection: Connection, batch: Batch, after: str) -> Foun
     holds = select(1).where(locks.c.session == sessions.c.id).order_by(locks.c.token)
     is_needed = case(
         (sessions.c.ended == "released", False),
-        (_has_row(holds.offset(HOLDS_CHECKED_PER_SESSION)), True),
-        else_=_has_row(holds.where(locks.c.ended.is_(None))),
+        (has_row(holds.offset(HOLDS_CHECKED_PER_SESSION)), True),
+        else_=has_row(holds.where(locks.c.ended.is_(None))),
     )
     condition = and_(_is_old_session(batch), ~_HAS_REQUESTS, ~is_needed)
     return search(connection, sessions.c.id, condition, after, batch.rows)
@@ -250,10 +253,8 @@ def _delete_sessions(connection: Connection, batch: Batch, ids: list[str]) -> No
 
 # -- records and generations
 
-_IS_HELD: Final = _has_row(
-    select(1)
-    .select_from(locks.join(sessions, IS_LIVE_HOLD))
-    .where(locks.c.key == records.c.key, locks.c.token == records.c.token)
+_IS_HELD: Final = has_row(
+    select(1).select_from(locks.join(sessions, IS_LIVE_HOLD)).where(IS_LOCK_OF_RECORD)
 )
 _IS_UNDATED: Final = and_(records.c.result.is_(None), ~_IS_HELD)
 

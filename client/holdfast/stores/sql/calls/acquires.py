@@ -147,7 +147,7 @@ def acquire(
     if replayed is not None:
         return replayed
     if request.settled - known.settled >= outcomes.SETTLE_BATCH_SIZE:
-        outcomes.delete_settled_requests(connection, request)
+        outcomes.delete_settled_requests(connection, request, known.settled)
     number = known.number if known.state == "waiting" else None
     keys = attempts.read_locked_keys(
         connection, {each.key: each for each in reads.locked}, reads.records
@@ -165,7 +165,8 @@ def acquire(
     if number is None:
         return _begin_wait(connection, request, known, keys, blockers, reads)
     if first:
-        send(connection, EXTEND_WAIT, {"a_number": number, "a_wait_ms": request.wait_ms})
+        wait = {"some_keys": request.keys, "a_number": number, "a_wait_ms": request.wait_ms}
+        send(connection, EXTEND_WAIT, wait)
     return _continue_wait(connection, request, number, blockers)
 
 
@@ -336,7 +337,8 @@ def _store_outcome(
     if number is None:
         outcomes.insert_request(connection, request, state, **row)
     else:
-        outcomes.end_wait(connection, request.session, request.request_id, number, state, **row)
+        waiter = outcomes.Waiter(request.session, request.request_id, request.keys, number)
+        outcomes.end_wait(connection, waiter, state, **row)
 
 
 def _enqueue_waiter(
@@ -375,7 +377,8 @@ def cancel_acquire(connection: Connection, session: str, request_id: int) -> int
     known = outcomes.read_live_request(connection, session, request_id)
     if known.state == "waiting":
         outcome = outcomes.encode_refusal(base.wait_timeout_refusal("cancelled by its client"))
-        outcomes.end_wait(connection, session, request_id, known.number, "refused", outcome=outcome)
+        waiter = outcomes.Waiter(session, request_id, keys, known.number)
+        outcomes.end_wait(connection, waiter, "refused", outcome=outcome)
         notify_waiters(connection, keys)
     elif known.state == "granted" and endings.end_hold(connection, session, known.token, "unused"):
         return int(known.token)

@@ -110,9 +110,7 @@ def _end_shared_hold(
     keys = [each.key for each in shares.list_memberships(connection, session, token)]
     if not keys:
         return False
-    present = groups.remove_lost_members(
-        connection, key_rows.create_and_lock_rows(connection, keys)
-    )
+    present = groups.remove_lost_members(connection, key_rows.lock_held_rows(connection, keys))
     # A retry, a force or the end of the lease may have come first.
     members = shares.list_memberships(connection, session, token)
     for member in sorted(members, key=lambda each: each.group_id):
@@ -139,7 +137,7 @@ def mark_attempt(connection: Connection, operation: MarkAttempt) -> None:
         _refuse_shared_hold(connection, session, token)
         ended = outcomes.read_hold_end_reason(connection, session, token)
         raise _build_ended_hold_refusal(connection, session, ended)
-    _read_time_of_live_hold(holder)
+    _require_live_holder(holder)
     if attempt is None:
         detail = "only an attempt can be marked, and this hold is none"
         raise Refusal(Code.CONFLICT, detail, field="token")
@@ -158,7 +156,7 @@ def complete_hold(
     if not keys:
         _refuse_shared_hold(connection, session, token)
         return _replay_completion(connection, session, token, done)
-    now_ms = _read_time_of_live_hold(holder)
+    holder = _require_live_holder(holder)
     work = (
         done.work
         if attempt is None
@@ -181,9 +179,9 @@ def complete_hold(
         session=session,
         digest=None if work is None else work.digest,
         result=done.result.encode(),
-        expires_ms=now_ms + done.retain_ms,
+        expires_ms=holder.now + done.retain_ms,
     )
-    outcomes.mark_completed(connection, session, token)
+    outcomes.mark_completed(connection, session, token, holder.settled)
     notify_waiters(connection, closed, only_first=False)
     notify_waiters(connection, [key for key in keys if key not in closed])
     return done.retain_ms
@@ -284,16 +282,16 @@ def _lock_hold(
 def _refuse_shared_hold(connection: Connection, session: str, token: int) -> None:
     """Raise `Refusal` if `token` is a shared hold of the session, because that cannot record work."""
     if shares.list_memberships(connection, session, token):
-        _read_time_of_live_hold(read_session(connection, session))
+        _require_live_holder(read_session(connection, session))
         detail = "mark and complete require an exclusive hold, but this hold is shared"
         raise Refusal(Code.CONFLICT, detail, field="token")
 
 
-def _read_time_of_live_hold(holder: Row[Any] | None) -> int:
-    """Return the database time from the session row `holder`. Raise `Refusal` if that session is missing, ended or expired."""
+def _require_live_holder(holder: Row[Any] | None) -> Row[Any]:
+    """Return the session row `holder`. Raise `Refusal` if that session is missing, ended or expired."""
     if holder is None or holder.ended is not None:
         raise not_held_refusal("expired")
-    return int(require_live_session(holder).now)
+    return require_live_session(holder)
 
 
 def _replay_completion(connection: Connection, session: str, token: int, done: DoneResult) -> int:

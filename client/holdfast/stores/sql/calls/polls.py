@@ -13,11 +13,13 @@ from holdfast.stores.sql.connections.pipeline import ensure_transaction, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import groups, once_rows
 from holdfast.stores.sql.rows.access import can_use
+from holdfast.stores.sql.rows.lookups import select_by_index
 from holdfast.stores.sql.rows.statements import (
     IS_LIVE_HOLD,
     LIVE_WAITERS,
     SOME_KEYS,
     WAIT_ENDS_MS,
+    WAITER_NUMBER,
     inline,
 )
 from holdfast.stores.sql.schema.tables import locks, now_ms, queue, records, sessions
@@ -58,13 +60,15 @@ def _build_state_query(has_record: ColumnElement[Any]) -> Select[Any]:
             has_record.label("has_record"),
         )
         .select_from(LIVE_WAITERS)
-        .where(queue.c.key.in_(SOME_KEYS), queue.c.number <= _NUMBER)
+        .where(queue.c.key.in_(SOME_KEYS), WAITER_NUMBER <= _NUMBER)
         .group_by(queue.c.key)
     )
 
 
 _READ_STATE: Final = {
-    True: _build_state_query(select(1).where(records.c.key == queue.c.key).scalar_subquery()),
+    True: _build_state_query(
+        select_by_index(select(1), records.c.key, queue.c.key).scalar_subquery()
+    ),
     False: _build_state_query(false()),
 }
 """The query for a waiter's state on each of its keys, by the access to `holdfast_records`.
@@ -79,7 +83,7 @@ _READ_HOLDERS: Final = (
         locks.c.ended,
         (sessions.c.deadline_ms - now_ms()).label("left_ms"),
     )
-    .join_from(sessions, locks, IS_LIVE_HOLD)
+    .join_from(locks, sessions, IS_LIVE_HOLD)
     .where(locks.c.key.in_(SOME_KEYS))
 )
 

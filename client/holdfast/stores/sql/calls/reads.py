@@ -27,6 +27,7 @@ from holdfast.stores.sql.rows.statements import (
     IS_SESSION_ALIVE,
     LIVE_WAITERS,
     LOCK_COLUMNS,
+    WAITER_NUMBER,
 )
 from holdfast.stores.sql.schema.tables import locks, now_ms, queue, sessions
 from holdfast.table.limits.definitions import REPORTED_HOLDERS_MAX
@@ -115,7 +116,7 @@ def _read_waiters(connection: Connection, keys: Sequence[str]) -> dict[str, list
         select(queue, now_ms().label("now"))
         .select_from(LIVE_WAITERS)
         .where(queue.c.key.in_(keys))
-        .order_by(queue.c.number)
+        .order_by(WAITER_NUMBER)
     ).all()
     details_by_number = outcomes.read_wait_details(connection, rows)
     waiters: dict[str, list[QueuedView]] = {key: [] for key in keys}

@@ -90,11 +90,7 @@ def find_lost_holds(
     """Return the granted tokens for which the database no longer has all keys held."""
     if not granted:
         return set()
-    # Released rows keep their session, so without the tokens this would read every key that the session has had.
-    lasting = select(locks.c.token, locks.c.key).where(
-        locks.c.session == session, locks.c.token.in_(granted), locks.c.ended.is_(None)
-    )
-    held = {(int(each.token), each.key) for each in connection.execute(lasting)}
+    held = get_dialect(connection).read_held_keys(connection, session, granted)
     if len(held) < sum(map(len, granted.values())):
         held |= {(each.token, each.key) for each in shares.list_memberships(connection, session)}
     return {

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from sqlalchemy import Select, func, select
 
+from holdfast.stores.sql.rows.lookups import look_up
 from holdfast.stores.sql.rows.statements import IS_THE_HOLD, LIVE_WAITERS, SOME_KEYS
 from holdfast.stores.sql.schema.tables import locks, queue
 
@@ -16,7 +17,7 @@ CHANNEL: Final = "holdfast"
 def _build_notification(keys: Any, *, only_first: bool) -> Select[Any]:
     """Build the statement that notifies the live waiters of `keys`, or the first one of each key."""
     number = func.min(queue.c.number).label("number") if only_first else queue.c.number
-    waiters = select(number).select_from(LIVE_WAITERS).where(queue.c.key.in_(keys))
+    waiters = select(number).select_from(LIVE_WAITERS).where(look_up(queue.c.key, keys))
     if only_first:
         waiters = waiters.group_by(queue.c.key)
     return select(func.pg_notify(CHANNEL, func.concat(waiters.subquery().c.number)))

@@ -14,7 +14,7 @@ from holdfast.stores.sql.schema.tables import locks, metadata, records
 from holdfast.stores.sql.uncontended.base import UncontendedLocks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from sqlalchemy import Connection, Engine, Row
     from sqlalchemy.exc import DBAPIError
@@ -51,6 +51,10 @@ class Dialect(ABC):
     """The execution options with which all statements of a read-only transaction see one snapshot."""
     request_query: ClassVar[sa.Select[Any]] = statements.SELECT_REQUEST
     """The query for a session and its stored request in a transaction that writes."""
+    record_deletion: ClassVar[sa.Delete] = sa.delete(records).where(
+        records.c.key == sa.bindparam("a_key")
+    )
+    """The statement that deletes the record of the locked key `a_key`."""
     has_wake_sockets: ClassVar[bool] = False
     """Whether `notify_waiters` uses `connections/wake_sockets.py`."""
     has_token_rows: ClassVar[bool] = False
@@ -146,6 +150,16 @@ class Dialect(ABC):
     ) -> None:
         """Replace many rows of `holdfast_records`."""
         connection.execute(self.record_upsert, rows)
+
+    def read_held_keys(
+        self, connection: Connection, session: str, tokens: Collection[int]
+    ) -> set[tuple[int, str]]:
+        """Return the token and the key of each row that `session` holds under one of `tokens`."""
+        # Released rows keep their session, so without the tokens this would read every key that the session has had.
+        lasting = sa.select(locks.c.token, locks.c.key).where(
+            locks.c.session == session, locks.c.token.in_(tokens), locks.c.ended.is_(None)
+        )
+        return {(int(each.token), each.key) for each in connection.execute(lasting)}
 
     def release_holds(
         self, connection: Connection, session: str, token: int | None, *, has_records: bool

@@ -30,13 +30,14 @@ from holdfast.stores.sql.dialects.base import (
 )
 from holdfast.stores.sql.losses import markers, postgres_signs
 from holdfast.stores.sql.rows import statements
+from holdfast.stores.sql.rows.lookups import select_by_index, unindexed
 from holdfast.stores.sql.schema import namespaces, postgres_tables
 from holdfast.stores.sql.schema.namespaces import qualify_name
 from holdfast.stores.sql.schema.tables import TABLE_SET, locks, numbers, records, sessions, tokens
 from holdfast.stores.sql.uncontended.postgresql import PostgresLocks
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from sqlalchemy import Connection, Engine, Row
     from sqlalchemy.exc import DBAPIError
@@ -56,6 +57,7 @@ TIMEOUTS: Final = {
 }
 SWITCHED_OFF: Final = (
     "enable_seqscan",  # a plan that was prepared while a table was small would scan all of it until the next ANALYZE
+    "enable_sort",  # so that an ORDER BY selects its index (`rows/lookups.py`)
     "jit",  # or the penalty for an unavoidable scan would have its statement compiled
 )
 
@@ -63,6 +65,8 @@ _DRAW_TOKEN: Final = sa.select(tokens.next_value(), markers.STORED_PERIODS)
 _DRAW_TOKEN_IF_UNUSED: Final = _DRAW_TOKEN.where(statements.ARE_KEYS_UNUSED)
 _RELEASE_UNLESS_ATTEMPT: Final = statements.RELEASE_ONE_HOLD[False].where(~statements.IS_ATTEMPT)
 _DRAW_NUMBER: Final = sa.select(numbers.next_value())
+_A_KEY: Final = sa.bindparam("a_key", type_=sa.Text)
+_TOKEN_OF_RECORD: Final = select_by_index(sa.select(records.c.token), records.c.key, _A_KEY)
 _TUNINGS: Final[Mapping[str, sa.Executable]] = {
     # The statements follow their indexes, whatever the statistics say.
     "sweep": sa.select(
@@ -84,6 +88,11 @@ class PostgresDialect(Dialect):
     # FOR KEY SHARE blocks the deletion of the session, but not its renewal.
     request_query = statements.SELECT_REQUEST.with_for_update(
         read=True, key_share=True, of=sessions
+    )
+    # Three indexes contain the key, and a DELETE has no order to select one of them.
+    record_deletion = sa.delete(records).where(
+        records.c.token == _TOKEN_OF_RECORD.correlate(None).scalar_subquery(),
+        unindexed(records.c.key) == _A_KEY,
     )
     row_writer = sa.literal_column("CAST(xmin AS text)", sa.Text)
 
@@ -176,6 +185,18 @@ class PostgresDialect(Dialect):
         connection.execute(
             self.build_upsert(records, sa.select(*columns), *statements.RECORD_VALUES)
         )
+
+    def read_held_keys(
+        self, connection: Connection, session: str, tokens: Collection[int]
+    ) -> set[tuple[int, str]]:
+        """Search the index once for each token. With an IN, the planner may search it by the session alone."""
+        listed = sa.literal(list(tokens), postgresql.ARRAY(sa.BigInteger))
+        token = sa.func.unnest(listed).column_valued("listed_token")
+        keys = sa.select(locks.c.key).where(
+            locks.c.session == session, locks.c.token == token, locks.c.ended.is_(None)
+        )
+        holds = sa.select(token, sa.func.array(keys.scalar_subquery()))
+        return {(each, key) for each, held in connection.execute(holds) for key in held}
 
     def release_plain_hold(self, connection: Connection, session: str, token: int) -> list[str]:
         hold = {"a_session": session, "a_token": token}

@@ -30,7 +30,8 @@ from holdfast.stores.sql.connections.pipeline import first_row, send
 from holdfast.stores.sql.rows import key_rows, shares
 from holdfast.stores.sql.rows.access import can_share
 from holdfast.stores.sql.rows.details import HoldDetails, decode_hold_details, encode_details
-from holdfast.stores.sql.rows.statements import GRANT_KEYS_WITH_DETAILS, LOCK_SESSION
+from holdfast.stores.sql.rows.lookups import unindexed
+from holdfast.stores.sql.rows.statements import GRANT_KEYS_WITH_DETAILS, GROUP_PREFIX, LOCK_SESSION
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.tables import locks, now_ms, sessions
 from holdfast.table.outcomes import Previous
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
     from holdfast.stores.base import StoreAcquireRequest
     from holdfast.table.outcomes import Ended
 
-ID_PREFIX: Final = "!group-"
+ID_PREFIX: Final = GROUP_PREFIX
 """The start of the id of a group's session. No client's session can have such an id."""
 
 
@@ -108,14 +109,15 @@ _READ_HOLD: Final = select(
     shares.select_of_session(sessions.c.id, locks.c.session),
     shares.select_of_session(sessions.c.ended, locks.c.session),
 ).where(locks.c.key == bindparam("a_key"))
+_MEMBERS_SESSION: Final = unindexed(tables.shares.c.session)
 _MEMBERS_BY_SESSION: Final = (
     select(
-        tables.shares.c.session,
+        _MEMBERS_SESSION.label("session"),
         func.count().label("members"),
         func.max(tables.shares.c.token).label("last_token"),
     )
     .where(shares.IS_IN_GROUP)
-    .group_by(tables.shares.c.session)
+    .group_by(_MEMBERS_SESSION)
     .subquery()
 )
 _READ_LEASES: Final = select(
@@ -133,6 +135,11 @@ _RAISE_DEADLINE: Final = (
     .values(deadline_ms=_LEASE_END)
 )
 _DELETE_SESSION: Final = delete(sessions).where(_IS_THE_GROUP)
+_RELEASE_KEY: Final = (
+    update(locks)
+    .where(locks.c.session == bindparam("a_group"), locks.c.token == bindparam("a_token"))
+    .values(ended="released")
+)
 _WRITE_DETAILS: Final = (
     update(locks).where(locks.c.key == bindparam("a_key")).values(hold_details=bindparam("details"))
 )
@@ -262,10 +269,19 @@ def remove_members(
     shares.delete_members(connection, members)
     is_ending = len(members) == group.size
     if is_ending:
-        key_rows.free_keys(connection, {group.key: previous})
-        send(connection, _DELETE_SESSION, {"a_group": group.id})
+        _end_group(connection, group, previous)
     else:
         details = encode_details(replace(group.details, previous=previous))
         send(connection, _WRITE_DETAILS, {"a_key": group.key, "details": details})
     if is_ending or group.details.limit is not None:
         key_rows.notify_waiters(connection, [group.key])
+
+
+def _end_group(connection: Connection, group: Group, previous: Previous | None) -> None:
+    token = group.details.token
+    if previous == Previous(token, "released"):
+        # No indexed column changes, so PostgreSQL adds no index entry that later calls for this key would have to visit.
+        send(connection, _RELEASE_KEY, {"a_group": group.id, "a_token": token})
+    else:
+        key_rows.free_keys(connection, {group.key: previous})
+    send(connection, _DELETE_SESSION, {"a_group": group.id})

@@ -19,6 +19,7 @@ from holdfast.stores.sql.rows.statements import (
     FLAG_SEPARATOR,
     GRANT_KEYS,
     GRANT_KEYS_WITH_DETAILS,
+    LOCK_HELD_KEYS,
     NEVER_HELD,
     SELECT_SESSIONS,
     SET_LAST_HOLD,
@@ -55,6 +56,11 @@ class SessionOverdue(Refusal):
 def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     """Create the missing rows of the keys, and lock all of them until the transaction ends."""
     return {each.key: each for each in get_dialect(connection).send_row_locks(connection, keys)}
+
+
+def lock_held_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
+    """Lock the rows of keys without rewriting them. The caller must change nothing for a key that it then finds free."""
+    return {each.key: each for each in send(connection, LOCK_HELD_KEYS, {"some_keys": keys})}
 
 
 def lock_many_rows(connection: Connection, keys: Iterable[str]) -> dict[str, Row[Any]]:

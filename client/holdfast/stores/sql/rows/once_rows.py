@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import and_, bindparam, case, delete, func, null, or_, select
+from sqlalchemy import and_, bindparam, case, func, null, or_, select
 
 from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
@@ -19,8 +19,14 @@ from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
 from holdfast.stores.sql.rows import once_codec
 from holdfast.stores.sql.rows.access import can_use
+from holdfast.stores.sql.rows.lookups import look_up, select_by_index, unindexed
 from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
-from holdfast.stores.sql.rows.statements import IS_LIVE_HOLD, IS_UNSETTLED, SOME_KEYS
+from holdfast.stores.sql.rows.statements import (
+    IS_LIVE_HOLD,
+    IS_LOCK_OF_RECORD,
+    IS_UNSETTLED,
+    SOME_KEYS,
+)
 from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
 from holdfast.table.once.attempts import check_closed_key_refusal
 from holdfast.table.once.closed_views import build_closed_key_view
@@ -41,6 +47,7 @@ SCANNED_ROWS_MIN: Final = 100
 
 _IS_HELD: Final = sessions.c.id.isnot(None)
 IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == once_codec.PENDING_PREFIX
+_IS_DONE: Final = unindexed(records.c.expires_ms).isnot(None)
 _writer: Final = sessions.alias("writer")
 _OWN: Final = select(
     records, now_ms().label("now"), case((IS_UNSETTLED, LAST_LOSS_MS)).label("loss_ms")
@@ -53,17 +60,16 @@ _ALL: Final = (
         _writer.c.deadline_ms.label("lease_end_ms"),
     )
     .select_from(records)
-    .outerjoin(locks, and_(locks.c.key == records.c.key, locks.c.token == records.c.token))
+    .outerjoin(locks, IS_LOCK_OF_RECORD)
     .outerjoin(sessions, IS_LIVE_HOLD)
-    .outerjoin(_writer, and_(IS_UNSETTLED, _writer.c.id == records.c.session))
+    .outerjoin(_writer, and_(IS_UNSETTLED, look_up(_writer.c.id, records.c.session)))
 )
 _CURRENT: Final = _ALL.where(or_(IS_UNSETTLED, records.c.expires_ms > now_ms()))
 _SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
     records.c.token == bindparam("a_token")
 )
-_SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(SOME_KEYS))
-_FIND_ANY: Final = select(records.c.token).where(records.c.key.in_(SOME_KEYS))
-_DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
+_SELECT_BY_KEYS: Final = select_by_index(_CURRENT, records.c.key, SOME_KEYS)
+_FIND_ANY: Final = select_by_index(select(records.c.token), records.c.key, SOME_KEYS)
 _BLANK: Final = dict.fromkeys(records.c.keys())
 
 
@@ -76,7 +82,7 @@ def read_records(
 
 def send_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
     """Query the `holdfast_records` rows of `keys`. Return no rows if that table is missing or inaccessible."""
-    is_usable = can_use(connection, records)
+    is_usable = keys and can_use(connection, records)
     return send(connection, _SELECT_BY_KEYS, {"some_keys": keys}) if is_usable else ()
 
 
@@ -112,13 +118,15 @@ def decode_records(rows: Rows, held: Collection[int] | None) -> dict[str, KeyRec
 
 def read_done_record_of_hold(connection: Connection, session: str, token: int) -> Row[Any] | None:
     """Return one of the done records that a hold wrote."""
-    wrote = _CURRENT.where(records.c.token == token, records.c.session == session, ~IS_UNSETTLED)
+    wrote = _CURRENT.where(records.c.token == token, records.c.session == session, _IS_DONE)
     return connection.execute(wrote.limit(1)).first()
 
 
 def read_listed_rows(connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
     """Return the rows of up to some thousand `keys` for `decode_record`, in key order."""
-    query = _ALL.where(get_dialect(connection).is_listed(records.c.key, keys))
+    query = _ALL.where(get_dialect(connection).is_listed(records.c.key, keys)).order_by(
+        records.c.key
+    )
     return sorted(connection.execute(query), key=lambda row: row.key) if keys else ()
 
 
@@ -126,7 +134,7 @@ def scan_closed_keys(
     connection: Connection, prefix: str, by: str | None, after: str | None, limit: int
 ) -> list[ClosedView]:
     """Return up to `limit` closed keys in key order: all kinds if `by` is None, and otherwise the done and declined ones."""
-    query = (_CURRENT if by is None else _CURRENT.where(~IS_UNSETTLED)).order_by(records.c.key)
+    query = (_CURRENT if by is None else _CURRENT.where(_IS_DONE)).order_by(records.c.key)
     # Without the hint, MySQL may sort all unexpired rows.
     query = query.with_hint(records, "FORCE INDEX (PRIMARY)", "mysql")
     page: list[ClosedView] = []
@@ -189,4 +197,4 @@ def replace_records(connection: Connection, keys: Sequence[str], **columns: obje
 
 def delete_record(connection: Connection, key: str) -> None:
     """Delete the record of a key."""
-    send(connection, _DELETE, {"a_key": key})
+    send(connection, get_dialect(connection).record_deletion, {"a_key": key})

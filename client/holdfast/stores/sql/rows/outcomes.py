@@ -1,15 +1,18 @@
 """Storage of acquire outcomes in SQL, so that a retried request gets the original response.
 
 Each request id is executed once. Outcomes are deleted after the client has acknowledged them with `settled`.
+
+Invariant: a statement that searches a session's requests begins after the ids that were deleted. While a long transaction keeps
+PostgreSQL from removing deleted rows, it would otherwise read them all.
 """
 
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
-from sqlalchemy import and_, bindparam, delete, insert, select, update
+from sqlalchemy import and_, bindparam, delete, func, insert, select, update
 
 from holdfast.stores import base
 from holdfast.stores.base import Refusal, StoreAcquireRequest
@@ -19,7 +22,7 @@ from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import forces, shares
 from holdfast.stores.sql.rows.details import WaitDetails, decode_wait_details
-from holdfast.stores.sql.rows.statements import DEQUEUE, IS_THE_REQUEST, bind_all_columns
+from holdfast.stores.sql.rows.statements import DEQUEUE, IS_THE_REQUEST, bind_all_columns, inline
 from holdfast.stores.sql.schema.tables import locks, requests, sessions
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
@@ -31,8 +34,8 @@ if TYPE_CHECKING:
 
     from holdfast.table.outcomes import Ended, Granted
 
-SETTLE_BATCH_SIZE: Final = 16
-"""The number of acknowledged outcomes that are deleted together in one statement."""
+SETTLE_BATCH_SIZE: Final = 128
+"""The number of acknowledged outcomes that are deleted together. Each batch also writes a new version of the session's row."""
 SETTLED_KEPT: Final = 100
 """The number of acknowledged outcomes retained to answer retried releases."""
 
@@ -42,13 +45,21 @@ _BLANK: Final = dict.fromkeys(requests.c.keys())
 _MATCHES_HOLD: Final = and_(
     requests.c.session == bindparam("a_session"), requests.c.token == bindparam("a_token")
 )
+_SETTLED: Final = select(sessions.c.settled).where(sessions.c.id == bindparam("a_session"))
+_IS_KEPT: Final = requests.c.request_id > (
+    func.coalesce(_SETTLED.scalar_subquery(), inline(0)) - inline(SETTLED_KEPT)
+)
+# For the statements that change rows, which on MySQL must have no subquery.
+_IS_AFTER_DELETED: Final = requests.c.request_id > bindparam("deleted_before")
 _READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outcome).where(
-    _MATCHES_HOLD
+    _MATCHES_HOLD, _IS_KEPT
 )
 _READ_WAITS: Final = select(requests.c.number, requests.c.outcome).where(
-    requests.c.session == bindparam("a_session"), requests.c.state == "waiting"
+    requests.c.session == bindparam("a_session"), _IS_KEPT, requests.c.state == "waiting"
 )
-_MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="done")
+_MARK_COMPLETED: Final = (
+    update(requests).where(_MATCHES_HOLD, _IS_AFTER_DELETED).values(state="done")
+)
 _DECIDE: Final = (
     update(requests)
     .where(IS_THE_REQUEST)
@@ -61,9 +72,19 @@ _SETTLE: Final = (
 )
 _DELETE_SETTLED: Final = delete(requests).where(
     requests.c.session == bindparam("a_session"),
+    _IS_AFTER_DELETED,
     requests.c.request_id <= bindparam("last_deleted"),
     requests.c.request_id != bindparam("a_request"),
 )
+
+
+class Waiter(NamedTuple):
+    """A request that waits for `keys` under `number`."""
+
+    session: str
+    request_id: int
+    keys: Sequence[str]
+    number: int
 
 
 def read_live_request(connection: Connection, session: str, request_id: int) -> Row[Any]:
@@ -150,9 +171,10 @@ def read_replaced_holds(connection: Connection, session: str, token: int) -> dic
     return {key: hold for key, each in stored if (hold := _decode_previous_hold(*each)) is not None}
 
 
-def mark_completed(connection: Connection, session: str, token: int) -> None:
-    """Note that a hold was completed, for repeats that arrive after its done record is gone."""
-    send(connection, _MARK_COMPLETED, {"a_session": session, "a_token": token})
+def mark_completed(connection: Connection, session: str, token: int, settled: int) -> None:
+    """Note that a hold was completed, for repeats that arrive after its done record is gone. `settled` is the session's."""
+    hold = {"a_session": session, "a_token": token, "deleted_before": settled - SETTLED_KEPT}
+    send(connection, _MARK_COMPLETED, hold)
 
 
 def read_hold_end_reason(connection: Connection, session: str, token: int) -> Ended | None:
@@ -165,12 +187,16 @@ def read_hold_end_reason(connection: Connection, session: str, token: int) -> En
     return "completed" if request.state == "done" else "released"
 
 
-def delete_settled_requests(connection: Connection, request: StoreAcquireRequest) -> None:
+def delete_settled_requests(
+    connection: Connection, request: StoreAcquireRequest, settled_before: int
+) -> None:
     """Record the request id up to which the client has acknowledged, and delete all but the newest of those outcomes."""
     session, settled = request.session, request.settled
     send(connection, _SETTLE, {"a_session": session, "a_request": settled})
-    kept = {"a_request": request.request_id, "last_deleted": settled - SETTLED_KEPT}
-    send(connection, _DELETE_SETTLED, {"a_session": session, **kept})
+    ids = {"deleted_before": settled_before - SETTLED_KEPT, "last_deleted": settled - SETTLED_KEPT}
+    send(
+        connection, _DELETE_SETTLED, {"a_session": session, "a_request": request.request_id, **ids}
+    )
 
 
 def insert_request(
@@ -201,13 +227,11 @@ def read_wait_details(
     return {each.number: decode_wait_details(stored.get(each.number)) for each in waiters}
 
 
-def end_wait(
-    connection: Connection, session: str, request_id: int, number: int, state: str, **values: Any
-) -> None:
-    """Remove the waiter `number` from its queues, and store the outcome of its request."""
-    send(connection, DEQUEUE, {"a_number": number})
-    decided = {"a_session": session, "a_request": request_id, "state": state, "token": None}
-    send(connection, _DECIDE, decided | values)
+def end_wait(connection: Connection, waiter: Waiter, state: str, **values: Any) -> None:
+    """Remove a waiter from its queues, and store the outcome of its request."""
+    send(connection, DEQUEUE, {"some_keys": waiter.keys, "a_number": waiter.number})
+    request = {"a_session": waiter.session, "a_request": waiter.request_id}
+    send(connection, _DECIDE, {**request, "state": state, "token": None, **values})
 
 
 def encode_refusal(refusal: Refusal) -> str:

@@ -10,6 +10,7 @@ from sqlalchemy import and_, bindparam, delete, insert, select
 from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.rows.access import can_share
 from holdfast.stores.sql.rows.details import HoldDetails, describe_holder, encode_details
+from holdfast.stores.sql.rows.lookups import select_by_index
 from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, bind_all_columns
 from holdfast.stores.sql.schema.tables import locks, now_ms, sessions, shares
 from holdfast.table.limits.definitions import REPORTED_HOLDERS_MAX
@@ -52,8 +53,8 @@ _HOLDER_OF_KEY: Final = select(locks.c.session).where(
 _OPEN_GROUP: Final = select(sessions.c.id).where(
     sessions.c.id == shares.c.group_id, sessions.c.ended.is_(None)
 )
-_OF_SESSION: Final = _MEMBERS.where(
-    _IS_OF_SESSION, _HOLDER_OF_KEY.scalar_subquery() == _OPEN_GROUP.scalar_subquery()
+_OF_SESSION: Final = select_by_index(_MEMBERS, shares.c.session, bindparam("a_session")).where(
+    _HOLDER_OF_KEY.scalar_subquery() == _OPEN_GROUP.scalar_subquery()
 )
 _OF_HOLD: Final = _OF_SESSION.where(_HAS_TOKEN)
 _LIVE_DEADLINE: Final = select(sessions.c.deadline_ms).where(HAS_LIVE_SESSION).scalar_subquery()

@@ -1,4 +1,7 @@
-"""Prebuilt SQL statements for acquire and release. Building them per call took longer than running them."""
+"""Prebuilt SQL statements for acquire and release. Building them per call took longer than running them.
+
+They follow the rules of `lookups.py`.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,7 @@ from sqlalchemy import (
     update,
 )
 
+from holdfast.stores.sql.rows.lookups import has_row, look_up, select_by_index, unindexed
 from holdfast.stores.sql.schema.tables import (
     DETAILS_COLUMN,
     generations,
@@ -41,6 +45,8 @@ NEVER_HELD: Final = "never"
 """The `ended` value of a placeholder row for a key that has never been held."""
 FLAG_SEPARATOR: Final = "!"
 """The separator before each flag of an ended hold in the `session` column. Session ids cannot contain it."""
+GROUP_PREFIX: Final = "!group-"
+"""The start of the id of a group's session (`groups.py`). It is no flag, although it may stay in the row of an ended hold."""
 FAILED_FLAG: Final = f"{FLAG_SEPARATOR}failed"
 RECORD_VALUES: Final = tuple(each.name for each in records.c if not each.primary_key)
 _FIRST_LOCK_COLUMNS: Final = [each for each in locks.c if each.name != DETAILS_COLUMN]
@@ -67,17 +73,24 @@ SOME_KEYS: Final[Any] = bindparam("some_keys", expanding=True)
 IS_SESSION_ALIVE: Final = and_(sessions.c.ended.is_(None), sessions.c.deadline_ms > now_ms())
 """The condition that a session has neither ended nor passed its deadline."""
 IS_LIVE_HOLD: Final = and_(
-    sessions.c.id == locks.c.session, locks.c.ended.is_(None), IS_SESSION_ALIVE
+    look_up(sessions.c.id, locks.c.session), locks.c.ended.is_(None), IS_SESSION_ALIVE
 )
 """The condition that joins a lock to its session while the hold lasts."""
+_IS_WAITERS_SESSION: Final = look_up(sessions.c.id, queue.c.session)
 LIVE_WAITERS: Final = queue.join(
     sessions,
-    and_(sessions.c.id == queue.c.session, queue.c.deadline_ms > now_ms(), IS_SESSION_ALIVE),
+    and_(_IS_WAITERS_SESSION, queue.c.deadline_ms > now_ms(), IS_SESSION_ALIVE),
 )
 """The waiters whose wait and session have not ended."""
+WAITER_NUMBER: Final = unindexed(queue.c.number)
+"""The number of a waiter, for a query that finds the waiters by their key."""
 IS_THE_REQUEST: Final = and_(
     requests.c.session == bindparam("a_session"), requests.c.request_id == bindparam("a_request")
 )
+IS_LOCK_OF_RECORD: Final = and_(
+    look_up(locks.c.key, records.c.key), unindexed(locks.c.token) == records.c.token
+)
+"""The condition that joins a record to the row of its key, while that names the hold which wrote it."""
 IS_UNSETTLED: Final = records.c.expires_ms.is_(None)
 """The condition that a record is an attempt or a doubt, and not a result."""
 
@@ -126,6 +139,7 @@ SELECT_SESSIONS: Final[Select[Any]] = select(
     sessions.c.ttl_ms,
     sessions.c.deadline_ms,
     sessions.c.ended,
+    sessions.c.settled,
     now_ms().label("now"),
 ).where(sessions.c.id.in_(bindparam("some_sessions", expanding=True)))
 """The query for the sessions with ids `some_sessions`, with the current time."""
@@ -152,7 +166,7 @@ COUNT_WAITERS_AHEAD: Final[Select[Any]] = (
     .select_from(LIVE_WAITERS)
     .where(
         queue.c.key.in_(SOME_KEYS),
-        queue.c.number < func.coalesce(_OWN_NUMBER, literal_column(str(2**63 - 1))),
+        func.coalesce(_OWN_NUMBER, literal_column(str(2**63 - 1))) > WAITER_NUMBER,
     )
     .group_by(queue.c.key)
 )
@@ -161,13 +175,13 @@ COUNT_WAITERS_AHEAD: Final[Select[Any]] = (
 READ_WAITERS: Final[Select[Any]] = (
     select(queue.c.session, queue.c.number, queue.c.names)
     .select_from(LIVE_WAITERS)
-    .where(queue.c.key == bindparam("a_key"))
-    .order_by(queue.c.number)
+    .where(look_up(queue.c.key, bindparam("a_key")))
+    .order_by(queue.c.key, queue.c.number)
 )
 """The query for the live waiters of `a_key`, in their order."""
 READ_FIRST_WAITER: Final = READ_WAITERS.limit(1)
 
-_IS_WAITER: Final = queue.c.number == bindparam("a_number")
+_IS_WAITER: Final = and_(queue.c.key.in_(SOME_KEYS), queue.c.number == bindparam("a_number"))
 _WAIT_END: Final = now_ms() + bindparam("a_wait_ms", type_=BigInteger)
 ENQUEUE: Final = insert(queue).values(
     {each.name: bindparam(each.name) for each in queue.c} | {"deadline_ms": _WAIT_END}
@@ -178,10 +192,10 @@ EXTEND_WAIT: Final = (
 )
 READ_WAIT_LEFT: Final[Select[Any]] = (
     select((queue.c.deadline_ms - now_ms()).label("left_ms"))
-    .join_from(queue, sessions, sessions.c.id == queue.c.session)
-    .where(queue.c.number == _OWN_NUMBER, IS_SESSION_ALIVE)
+    .join_from(queue, sessions, _IS_WAITERS_SESSION)
+    .where(queue.c.key.in_(SOME_KEYS), queue.c.number == _OWN_NUMBER, IS_SESSION_ALIVE)
 )
-"""The query for the remaining wait of request `a_request`, if it is queued and its session is alive."""
+"""The query for the remaining wait of request `a_request` for `some_keys`, if it is queued and its session is alive."""
 
 
 def select_unsettled(query: Select[Any]) -> Select[Any]:
@@ -214,7 +228,10 @@ def _has_no_row(table: Table, *conditions: ColumnElement[bool]) -> ColumnElement
 
 
 ARE_KEYS_UNUSED: Final = and_(
-    _has_no_row(locks, locks.c.ended.is_(None)), *map(_has_no_row, (records, queue, generations))
+    _has_no_row(locks, locks.c.ended.is_(None)),
+    ~has_row(select_by_index(select(1), records.c.key, SOME_KEYS)),
+    _has_no_row(queue),
+    _has_no_row(generations),
 )
 """The condition that the locked keys `some_keys` have no hold, record, waiter or generation."""
 
@@ -223,36 +240,51 @@ IS_THE_HOLD: Final = and_(IS_HELD_BY_SESSION, locks.c.token == bindparam("a_toke
 IS_HOLDER_ALIVE: Final = (
     select(1).where(sessions.c.id == bindparam("a_session"), IS_SESSION_ALIVE).exists()
 )
-IS_ATTEMPT: Final = select(1).where(records.c.token == locks.c.token).exists()
+IS_ATTEMPT: Final = has_row(select(1).where(records.c.token == locks.c.token))
 DETAILS_AFTER_RELEASE: Final = case((IS_ATTEMPT, FAILED_FLAG), else_=locks.c.session)
 """The `session` of a hold that is released without an outcome. An attempt that ends this way has failed."""
 
 
 def build_hold_locking(which: ColumnElement[bool]) -> Select[Any]:
     """Build the query that locks and returns, in key order, the keys of the holds that match `which` and have not ended."""
-    query = select(locks.c.key).where(which, locks.c.ended.is_(None)).order_by(locks.c.key)
+    lasting = select(locks.c.key).where(which, locks.c.ended.is_(None))
+    query = lasting.order_by(unindexed(locks.c.key))
     # To avoid the sort, MySQL could scan the table, and would wait for every locked row.
     return query.with_hint(locks, "FORCE INDEX (holdfast_locks_session)", "mysql").with_for_update()
 
 
-def _build_release_updates(which: ColumnElement[bool]) -> dict[bool, Update]:
-    """Build the updates that release the matching holds of live session `a_session`, by the access to `holdfast_records`."""
-    keys = build_hold_locking(which).where(IS_HOLDER_ALIVE)
+def _is_locked_now(key: ColumnElement[str], which: ColumnElement[bool]) -> ColumnElement[bool]:
+    """Build the condition that first locks the matching holds of live session `a_session`, and is true for their keys."""
+    return look_up(key, build_hold_locking(which).where(IS_HOLDER_ALIVE))
+
+
+def _build_release_updates(*conditions: ColumnElement[bool]) -> dict[bool, Update]:
+    """Build the updates that release the matching holds, by the access to `holdfast_records`."""
     end = (
         update(locks)
-        .where(locks.c.key.in_(keys), which, locks.c.ended.is_(None))
+        .where(*conditions)
         .values(ended="released")
         .returning(locks.c.key, locks.c.token, locks.c.session)
     )
     return {False: end, True: end.values(session=DETAILS_AFTER_RELEASE)}
 
 
-RELEASE_ALL_HOLDS: Final = _build_release_updates(IS_HELD_BY_SESSION)
+RELEASE_ALL_HOLDS: Final = _build_release_updates(_is_locked_now(locks.c.key, IS_HELD_BY_SESSION))
 """The updates that release all holds of `a_session`."""
-RELEASE_ONE_HOLD: Final = _build_release_updates(IS_THE_HOLD)
+# The index of the keys would lead to every version of a busy key's row that a long transaction keeps.
+RELEASE_ONE_HOLD: Final = _build_release_updates(
+    IS_THE_HOLD, _is_locked_now(unindexed(locks.c.key), IS_THE_HOLD)
+)
 """The updates that release hold `a_token` of `a_session`."""
 LOCK_HOLD: Final = build_hold_locking(IS_THE_HOLD)
 """The query that locks and returns the keys of hold `a_token` of `a_session`, unless it has ended or been taken over."""
+
+LOCK_HELD_KEYS: Final = (
+    select_by_index(select(*LOCK_COLUMNS[False]), locks.c.key, SOME_KEYS)
+    .with_hint(locks, "FORCE INDEX (PRIMARY)", "mysql")
+    .with_for_update()
+)
+"""The query that locks and returns the rows of `some_keys`, in key order and without their details."""
 
 SET_LAST_HOLD: Final = (
     update(locks)

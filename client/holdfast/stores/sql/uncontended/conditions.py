@@ -8,6 +8,7 @@ import sqlalchemy as sa
 
 from holdfast.stores.sql.calls.lost_leases import OTHER_LEASE_MS_MAX
 from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS
+from holdfast.stores.sql.rows.lookups import select_by_index
 from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, inline
 from holdfast.stores.sql.schema.tables import now_ms, queue, records, requests, sessions
 
@@ -41,7 +42,7 @@ MAY_HAVE_FREE_KEY: Final = sa.and_(
     _IS_REQUEST_NEW,
     _HAS_FEW_SETTLED_REQUESTS,
     _HAVE_LOST_LEASES_ENDED,
-    _has_no_row(records.c.key == KEY),
+    select_by_index(sa.select(1), records.c.key, KEY).scalar_subquery().is_(None),
     _has_no_row(queue.c.key == KEY),
 )
 """The condition that nothing but a holder, or a new loss of data, could keep the request from its key."""

@@ -29,6 +29,7 @@ from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.rows.statements import (
     FLAG_SEPARATOR,
+    GROUP_PREFIX,
     IS_HOLDER_ALIVE,
     IS_THE_HOLD,
     NEVER_HELD,
@@ -64,6 +65,7 @@ _IS_CLEANLY_FREE: Final = sa.and_(
     sa.or_(
         _last.c.session.is_(None),
         sa.func.strpos(_last.c.session, inline(FLAG_SEPARATOR)) == inline(0),
+        sa.func.starts_with(_last.c.session, inline(GROUP_PREFIX)),
     ),
 )
 _IS_STORE_AS_CHECKED: Final = sa.func.rtrim(markers.STAMP) == sa.bindparam("a_stamp", type_=sa.Text)
