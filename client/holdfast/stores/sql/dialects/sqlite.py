@@ -19,7 +19,7 @@ from holdfast.stores.sql.connections.sqlite_pipeline import SqlitePipeline
 from holdfast.stores.sql.dialects.base import LOCK_SECONDS, Dialect
 from holdfast.stores.sql.losses import inspection, markers
 from holdfast.stores.sql.losses.witnesses import WitnessFile
-from holdfast.stores.sql.rows import statements
+from holdfast.stores.sql.rows import sqlite_statistics, statements
 from holdfast.stores.sql.rows.sqlite_tokens import NEXT_TOKEN
 from holdfast.stores.sql.rows.statements import LOCK_COLUMNS, NEVER_HELD, add_conflict_clause
 from holdfast.stores.sql.schema import migration
@@ -220,6 +220,7 @@ class SqliteDialect(Dialect):
             or any(each.token > token for each in copies)
         ):
             raise markers.LossSuspected
+        sqlite_statistics.remove_statistics_if_due(connection)
 
     def find_witness_file(self, connection: Connection) -> WitnessFile | None:
         path = connection.exec_driver_sql("PRAGMA database_list").all()[0].file
