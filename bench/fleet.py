@@ -7,8 +7,9 @@
 Parts:
     datacenter  latency and cycles with 1 ms between nodes and 2 ms more for each sync, beside etcd and Redis
     shapes      cycles without added delays, beside etcd and one fsyncing Redis
-    stores      cycles on PostgreSQL (also behind PgBouncer), MySQL, SQLite and Redis beside a plain lock there;
+    stores      cycles on PostgreSQL, MySQL, SQLite and Redis beside a plain lock there;
                 a hot key on a cluster beside etcd's lock
+    poolers     the same cycles on PostgreSQL behind two versions of PgBouncer
     production  prefix rights, a quota and TLS, relative to the default settings
     once        `once` with a million records on disk, relative to a plain lock cycle
     payments    `payment` and `once` on a cluster and on PostgreSQL, and `once` on MySQL and MariaDB, beside a DBOS workflow
@@ -59,7 +60,7 @@ PROCESSES_8: Final = Shape("8 processes", 8, 1)
 PROCESSES_16: Final = Shape("16 processes", 16, 1)
 ONE_KEY: Final = Shape("8 processes on one key", 8, 1)
 STORE_SHAPES: Final = {SHAPES["single"]: "", PROCESSES_8: "", ONE_KEY: "-hot"}
-"""The shapes of the part `stores`, and the suffix of the names of their clients."""
+"""The shapes of the parts `stores` and `poolers`, and the suffix of the names of their clients."""
 ARRIVALS_PER_SECOND: Final = 400
 """The rate of the latency part: under half of what the slowest contender can do."""
 RECORDS, QUICK_RECORDS = 1_000_000, 20_000
@@ -184,30 +185,41 @@ async def measure_shapes(run: Run) -> None:
         await run.compare(shape.title, contenders, 7, 0.7 if name == "single" else 2)
 
 
+async def compare_with_plain_lock(
+    run: Run, server: Server, title: str, peer: str = "plain"
+) -> None:
+    """Measure Holdfast beside the client `peer` on one store, in each of `STORE_SHAPES`."""
+    if server.title != "Redis":
+        stores.create_plain_table(server.address)
+    for shape, suffix in STORE_SHAPES.items():
+        contenders = {
+            "holdfast": connect(f"store{suffix}", server, shape),
+            "peer": connect(f"{peer}{suffix}", server, shape),
+        }
+        await run.compare(f"{title}, {shape.title}", contenders, 7, 1)
+
+
 async def measure_stores(run: Run) -> None:
     for unstarted in (
         postgres_server.Server(),
-        pgbouncer_server.Server(),
         mysql_server.Server("MySQL"),
         sqlite_file.Server(),
         redis_server.Server(durable=False),
     ):
-        server = await run.start(unstarted)
-        if server.title != "Redis":
-            stores.create_plain_table(server.address)
-        may_prepare = getattr(server, "supports_prepared_statements", True)
-        peer = "plain" if may_prepare else "plain-unprepared"
-        for shape, suffix in STORE_SHAPES.items():
-            contenders = {
-                "holdfast": connect(f"store{suffix}", server, shape),
-                "peer": connect(f"{peer}{suffix}", server, shape),
-            }
-            await run.compare(f"{server.title}, {shape.title}", contenders, 7, 1)
+        await compare_with_plain_lock(run, await run.start(unstarted), unstarted.title)
     contenders = {
         "holdfast": connect("store-hot", await run.start_holdfast(), ONE_KEY),
         "peer": connect("etcd-hot", await run.start(etcd.Server()), ONE_KEY),
     }
     await run.compare(report.HAND_OVER, contenders, 7, 1)
+
+
+async def measure_poolers(run: Run) -> None:
+    for is_current in (False, True):
+        server = pgbouncer_server.Server(is_current=is_current)
+        await run.start(server)
+        peer = "plain" if server.supports_prepared_statements else "plain-unprepared"
+        await compare_with_plain_lock(run, server, f"PgBouncer {server.version()}", peer)
 
 
 async def measure_production(run: Run) -> None:
@@ -327,6 +339,7 @@ PARTS: Final = {
     "datacenter": measure_datacenter,
     "shapes": measure_shapes,
     "stores": measure_stores,
+    "poolers": measure_poolers,
     "production": measure_production,
     "once": measure_once,
     "payments": measure_payments,

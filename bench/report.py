@@ -222,6 +222,10 @@ def render_stores(part: Part) -> str:
     return render_pairs(part, ["store and workers", "peer", "Holdfast"], "peer", "holdfast")
 
 
+def render_poolers(part: Part) -> str:
+    return render_pairs(part, ["pooler and workers", "peer", "Holdfast"], "peer", "holdfast")
+
+
 def render_baseline(part: Part) -> str:
     return render_pairs(part, ["workers", "baseline", "this tree"], "baseline", "this tree")
 
@@ -285,6 +289,7 @@ RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "shapes": render_shapes,
     "sustained": render_sustained,
     "stores": render_stores,
+    "poolers": render_poolers,
     "production": render_production,
     "once": render_once,
     "payments": render_payments,

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast_jepsen.servers.pgbouncer import REMEDY, PgBouncerServer, find_pgbouncer
+from holdfast_jepsen.servers.pgbouncer import INSTALLERS, PgBouncerServer, find_pgbouncer
 from peers import postgres_server
 
 POOL_SIZE: Final = 20
@@ -17,14 +17,16 @@ PREPARES_SINCE: Final = (1, 24)
 class Server(postgres_server.Server):
     """See `peers.Server`. The address is the pooler's URL, and the version is PgBouncer's."""
 
-    title = "PostgreSQL behind PgBouncer"
-
-    def __init__(self) -> None:
+    def __init__(self, *, is_current: bool) -> None:
         super().__init__()
-        self._pooler = PgBouncerServer(self._server, pool_size=POOL_SIZE)
+        self.title = "the current PgBouncer" if is_current else "the older PgBouncer"
+        self._pooler = PgBouncerServer(self._server, pool_size=POOL_SIZE, is_current=is_current)
 
     def missing(self) -> str | None:
-        return None if find_pgbouncer() else f"PgBouncer: {REMEDY}"
+        is_current = self._pooler.is_current
+        if find_pgbouncer(is_current=is_current):
+            return None
+        return f"PgBouncer: {INSTALLERS[is_current]} gets one"
 
     async def start(self, directory: Path) -> None:
         # The pooler starts first, because the base class queries `address`.

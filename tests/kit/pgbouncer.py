@@ -10,20 +10,21 @@ from pathlib import Path
 from typing import Final, Self
 
 from holdfast_jepsen.servers import CannotStart
-from holdfast_jepsen.servers.pgbouncer import PgBouncerServer, find_pgbouncer
+from holdfast_jepsen.servers.pgbouncer import INSTALLERS, PgBouncerServer, find_pgbouncer
 from kit.requirements import cannot_run
 
-GET: Final = Path(__file__).parents[2] / "tools" / "install" / "get_pgbouncer.sh"
+ROOT: Final = Path(__file__).parents[2]
 
 
 class PgBouncer(PgBouncerServer):
-    """A context manager that runs PgBouncer, and first downloads it if necessary."""
+    """A context manager that runs PgBouncer, and first downloads or builds it if necessary."""
 
     def __enter__(self) -> Self:
-        if find_pgbouncer() is None:
-            brought = subprocess.run([GET], capture_output=True, text=True, check=False)  # noqa: S603 - ours
+        if find_pgbouncer(is_current=self.is_current) is None:
+            script = ROOT / INSTALLERS[self.is_current]
+            brought = subprocess.run([script], capture_output=True, text=True, check=False)  # noqa: S603 - ours
             if brought.returncode != 0:
-                cannot_run("pgbouncer", f"{GET.name}: {brought.stderr.strip()[-300:]}")
+                cannot_run("pgbouncer", f"{script.name}: {brought.stderr.strip()[-300:]}")
         try:
             return super().__enter__()
         except CannotStart as error:
