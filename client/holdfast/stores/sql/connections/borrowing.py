@@ -11,7 +11,7 @@ import asyncio
 import os
 import socket
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from sqlalchemy import Engine, event
 
@@ -32,6 +32,14 @@ _SESSION_SETTINGS: Final = (
     "SELECT name, setting FROM pg_catalog.pg_settings WHERE source = 'session'"
     " UNION ALL SELECT 'role', current_setting('role')"
 )
+
+
+class _ConnectionSetup(NamedTuple):
+    """What a connection of the application has: libpq's parameters, the session's settings, and psycopg's own option."""
+
+    parameters: dict[str, Any]
+    settings: list[tuple[str, ...]]
+    prepare_threshold: int | None
 
 
 def connect_like(engine: Engine, given: Engine, call_driver: Caller = call_in_place) -> None:
@@ -132,7 +140,7 @@ def _apply_defaults(connection: Any, named: dict[str, Any]) -> None:
 def read_connection_parameters(given: Engine) -> dict[str, Any]:
     """Open a connection with the psycopg engine `given`, and return its libpq parameters. Hooks may change them each time."""
     if given.dialect.is_async:
-        return _probe_async_engine(given)[0]
+        return _probe_async_engine(given).parameters
     with closing(_open_detached(given)) as connection:
         return _get_parameters(connection)
 
@@ -171,8 +179,10 @@ def _get_parameters(connection: Any) -> dict[str, Any]:
 
 def _open_blocking_twin(dialect: Dialect, given: Engine) -> Any:
     """Open a blocking psycopg connection with the same parameters, role and settings as the asynchronous engine `given` uses."""
-    parameters, settings = _probe_async_engine(given)
+    parameters, settings, prepare_threshold = _probe_async_engine(given)
     connection: Any = dialect.connect(**parameters)
+    if prepare_threshold is None:
+        connection.prepare_threshold = None
     try:
         for setting in settings:
             connection.execute("SELECT set_config(%s, %s, false)", setting)
@@ -183,8 +193,8 @@ def _open_blocking_twin(dialect: Dialect, given: Engine) -> Any:
     return connection
 
 
-def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, ...]]]:
-    async def probe() -> tuple[dict[str, Any], list[tuple[str, ...]]]:
+def _probe_async_engine(given: Engine) -> _ConnectionSetup:
+    async def probe() -> _ConnectionSetup:
         from sqlalchemy.ext.asyncio import AsyncEngine
 
         copy = AsyncEngine(Engine(given.pool.recreate(), given.dialect, given.url))
@@ -193,13 +203,14 @@ def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, 
                 driver: Any = (await connection.get_raw_connection()).driver_connection
                 if await connection.run_sync(poolers.is_pooled):
                     # The session has the settings of other clients, which must not be passed on.
-                    return _get_parameters(driver), []
+                    return _ConnectionSetup(_get_parameters(driver), [], driver.prepare_threshold)
                 rows = await connection.exec_driver_sql(_SESSION_SETTINGS)
-                return _get_parameters(driver), [tuple(row) for row in rows]
+                settings = [tuple(row) for row in rows]
+                return _ConnectionSetup(_get_parameters(driver), settings, driver.prepare_threshold)
         finally:
             await copy.dispose()
 
-    def run_probe() -> tuple[dict[str, Any], list[tuple[str, ...]]]:
+    def run_probe() -> _ConnectionSetup:
         # psycopg refuses the default event loop of Windows.
         with (
             suppress_root_spans(),

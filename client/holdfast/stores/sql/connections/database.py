@@ -397,7 +397,23 @@ class Database:
         read_only: bool = False,
         keeps: bool = False,
     ) -> T:
-        """Run `work` in one transaction, without retries. `prepared` is the last check of the tables, which must still hold."""
+        """Run `work` in one transaction. `prepared` is the last check of the tables, which must still hold.
+
+        Only a lost prepared statement leads to a second try, in which the pipelines prepare nothing (`preparing.py`).
+        """
+        try:
+            return self._try_transaction(work, prepared, read_only, keeps)
+        except pipeline.PreparedStatementLost as lost:
+            log.debug("repeating the transaction without prepared statements: %s", lost.__cause__)
+        return self._try_transaction(work, prepared, read_only, keeps)
+
+    def _try_transaction(
+        self,
+        work: Callable[[Connection], T],
+        prepared: _Prepared | None,
+        read_only: bool,
+        keeps: bool,
+    ) -> T:
         connection = self._kept.take(prepared if keeps else None)
         connection = connection or self._connect(prepared, read_only=read_only and not keeps)
         is_kept = False

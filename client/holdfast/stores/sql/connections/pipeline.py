@@ -39,7 +39,11 @@ class CommitFailed(Exception):
         self.error = error
 
 
-def get_pipeline(connection: Connection) -> Pipeline | None:
+class PreparedStatementLost(Exception):
+    """A prepared statement could not be used. Its transaction had no effect, and a repetition will not prepare anything."""
+
+
+def get_pipeline(connection: Connection | ConnectionPoolEntry) -> Pipeline | None:
     """Return the pipeline of a connection, if its driver has one."""
     return connection.info.get(_PIPELINE)
 

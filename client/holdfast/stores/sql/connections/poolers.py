@@ -1,8 +1,9 @@
 """Support for transaction-mode PostgreSQL poolers such as PgBouncer.
 
 A pooler reports a made-up backend process id, so each new connection compares that id with the real one. A direct connection
-applies its settings once. A pooled one applies them per transaction, so that they do not leak to other clients, and does not
-prepare statements. A timeout is only ever shortened, and `synchronous_commit` is only ever raised.
+applies its settings once. A pooled one applies them per transaction, so that they do not leak to other clients. There,
+psycopg prepares no statements, and a pipeline only on evidence (`preparing.py`). A timeout is only ever shortened, and
+`synchronous_commit` is only ever raised.
 
 A pooler also hides a restart or a failover of its server. So the statement with the settings compares the server's start time
 with that of the last check of the tables. If they differ, it fails, and the statements that were sent with it do not run.
@@ -33,6 +34,7 @@ CHECKED_PLACE_OPTION: Final = "holdfast_checked_place"
 _POOLED: Final = "holdfast_pooled"
 """The key in `Connection.info` of the statement that begins each transaction behind a pooler, or of None."""
 _CAN_OMIT_BEGIN: Final = "holdfast_can_omit_begin"
+_MAY_PREPARE: Final = "holdfast_may_prepare"
 _TRANSACTIONS: Final = "holdfast_transactions"
 
 TRANSACTIONS_PER_REVIEW: Final = 100
@@ -91,6 +93,9 @@ def apply_connection_settings(
 
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
         reported_pid = connection.info.backend_pid
+        threshold = getattr(connection, "prepare_threshold", None)
+        if threshold is not None:
+            connection.prepare_threshold = None  # with 0, psycopg would prepare even this query
         cursor = connection.cursor()
         cursor.execute(
             f"SELECT pg_backend_pid() = {reported_pid}, {_STARTED}, {_IS_READ_COMMITTED},"
@@ -98,12 +103,17 @@ def apply_connection_settings(
         )
         is_direct, entry.info[PLACE], is_read_committed, _ = cursor.fetchone()
         cursor.close()
-        connection.commit()
+        if is_direct:
+            connection.commit()
+        else:
+            # If psycopg has prepared a statement for a hook of the application, its next rollback deallocates all statements.
+            connection.rollback()
         entry.info[_POOLED] = None if is_direct else begin_pooled
         entry.info[_TRANSACTIONS] = 0
         entry.info[_CAN_OMIT_BEGIN] = is_direct or is_read_committed
-        if not is_direct and hasattr(connection, "prepare_threshold"):
-            connection.prepare_threshold = None
+        entry.info[_MAY_PREPARE] = threshold is not None
+        if is_direct and threshold is not None:
+            connection.prepare_threshold = threshold
 
     event.listen(engine, "connect", partial(call_driver, on_connect))
     event.listen(engine, "begin", begin_transaction)
@@ -129,6 +139,11 @@ def begin_transaction(connection: Connection) -> None:
 def can_omit_begin(connection: Connection) -> bool:
     """Return whether a transaction without BEGIN is READ COMMITTED. A stricter one would be safe, but would often fail."""
     return bool(connection.info[_CAN_OMIT_BEGIN])
+
+
+def needs_tracking_probe(entry: ConnectionPoolEntry) -> bool:
+    """Return whether a new connection leads to a pooler, and its own settings allow prepared statements."""
+    return entry.info[_POOLED] is not None and bool(entry.info[_MAY_PREPARE])
 
 
 def has_met_other_server(error: DBAPIError) -> bool:
