@@ -40,7 +40,7 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup programs gate-programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories transactions generated-clients torture live day machines conformance audit clean
+.PHONY: help install setup programs gate-programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories transactions generated-clients torture live day machines conformance newest-postgres audit clean
 
 help: ## list these targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -128,6 +128,9 @@ mutants: $(VENV)/.ready-to-develop ## inject random bugs into the core, and coun
 conformance: $(VENV)/.ready-with-servers ## run one suite on memory, SQLite, PostgreSQL, MySQL, MariaDB, Redis and a cluster
 	$(BIN)/pytest tests/conformance $(ARGS)
 	$(BIN)/pytest tests/conformance --general-sql -k "sqlite or postgres" $(ARGS)
+
+newest-postgres: $(VENV)/.ready-with-servers ## run conformance and the tests of read-only roles on conda-forge's newest PostgreSQL
+	tools/newest_postgres.sh $(PYTEST) tests/conformance tests/stores/sql/test_readers.py -k postgres $(ARGS)
 
 kill: $(VENV)/.ready-to-develop ## kill nodes under load 200 times, and check that nothing acknowledged is lost (ARGS="--all --compaction --minutes 10")
 	$(BIN)/python tools/kill_loop.py $(ARGS)
@@ -220,4 +223,5 @@ $(VENV)/.ready-to-measure: $(VENV)/.ready-with-servers pyproject.toml constraint
 	@$(PIP_INSTALL) --group bench
 	@VENV=$(VENV) tools/install/get_mysql.sh || echo "MySQL could not be installed, so the parts that measure it will fail" >&2
 	@VENV=$(VENV) tools/install/get_pgbouncer.sh || echo "PgBouncer could not be installed, so the part that measures it will fail" >&2
+	@VENV=$(VENV) tools/install/build_pgbouncer.sh || echo "PgBouncer could not be built, so the part that measures it will fail" >&2
 	@touch $@

@@ -1,12 +1,14 @@
 """Locates the PostgreSQL and Redis executables.
 
 The search order is: the directory that `tools/install/get_servers.sh` fills in this Python environment, PATH, Debian's PostgreSQL
-directories, and Python packages that bundle a server.
+directories, and Python packages that bundle a server. `HOLDFAST_TEST_POSTGRES_BIN` names the only directory for PostgreSQL's
+programs, so that a run which is meant for one version cannot fall back to another.
 """
 
 from __future__ import annotations
 
 import importlib.util
+import os
 import shutil
 import sys
 from pathlib import Path
@@ -16,6 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SERVERS: Final = Path(sys.prefix) / "servers"
+
+POSTGRES_BIN: Final = "HOLDFAST_TEST_POSTGRES_BIN"
 
 REDIS: Final = ("redis-server", "valkey-server")
 _OF_PACKAGES: Final = {
@@ -32,6 +36,9 @@ def find(*names: str) -> Path | None:
 
 def places(name: str) -> Iterator[Path]:
     """Yield the path of every installed executable with this name, in search order."""
+    if (chosen := os.environ.get(POSTGRES_BIN)) and name == "initdb":
+        yield from Path(chosen).glob(name)
+        return
     if (beside := SERVERS / "bin" / name).exists():
         yield beside
     if (found := shutil.which(name)) is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 
 import pytest
@@ -85,6 +86,38 @@ def test_client_reports_a_loss_but_records_it_only_with_its_first_write(url):
         client.end_verification(reason="checked", operator="on-call")
         assert client.verification_periods() == []
     assert run_for_json("verification", "--endpoints", url)["periods"] == []
+
+
+AS_IN_POSTGRES_18 = (
+    "ALTER FUNCTION pg_catalog.pg_sequence_last_value(regclass) RENAME TO former_last_value",
+    "CREATE FUNCTION pg_catalog.pg_sequence_last_value(regclass) RETURNS bigint LANGUAGE sql AS"
+    " $$ SELECT CASE WHEN has_sequence_privilege($1, 'SELECT, USAGE') THEN former_last_value($1) END $$",
+)
+"""The statements that make any server hide a denial of this function behind a null."""
+
+
+@pytest.mark.parametrize("changes", [(), AS_IN_POSTGRES_18], ids=["native", "as_in_18"])
+@pytest.mark.parametrize("privilege", [None, "USAGE"])
+def test_export_has_the_true_floor_or_is_refused_if_its_role_cannot_read_the_sequence(
+    postgres_url, changes, privilege
+):
+    with holdfast.connect_sync(postgres_url) as client, client.lock("k") as grant:
+        token = grant.token
+    role = f"reader_{secrets.token_hex(4)}"
+    grants = [f"GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role}"]
+    if privilege is not None:
+        grants.append(f"GRANT {privilege} ON SEQUENCE holdfast_tokens TO {role}")
+    execute(postgres_url, *changes, f"CREATE ROLE {role} LOGIN", *grants)
+    try:
+        url = make_url(postgres_url).set(username=role).render_as_string()
+        export = run("records", "export", "-", "--endpoints", url)
+    finally:
+        execute(postgres_url, f"DROP OWNED BY {role}", f"DROP ROLE {role}")
+    if privilege is not None:
+        assert json.loads(export.stdout.splitlines()[-1])["floor"] >= token
+    else:
+        assert export.exit_code == 1
+        assert "permission denied for sequence holdfast_tokens" in export.stderr
 
 
 def test_role_that_may_only_select_from_the_tables_sees_records_and_losses(postgres_url):
