@@ -65,6 +65,9 @@ _DRAW_TOKEN: Final = sa.select(tokens.next_value(), markers.STORED_PERIODS)
 _DRAW_TOKEN_IF_UNUSED: Final = _DRAW_TOKEN.where(statements.ARE_KEYS_UNUSED)
 _RELEASE_UNLESS_ATTEMPT: Final = statements.RELEASE_ONE_HOLD[False].where(~statements.IS_ATTEMPT)
 _DRAW_NUMBER: Final = sa.select(numbers.next_value())
+_SELECT_LAST_TOKEN: Final = sa.select(
+    sa.Table(tokens.name, sa.MetaData(), sa.Column("last_value", sa.BigInteger))
+)
 _A_KEY: Final = sa.bindparam("a_key", type_=sa.Text)
 _TOKEN_OF_RECORD: Final = select_by_index(sa.select(records.c.token), records.c.key, _A_KEY)
 _TUNINGS: Final[Mapping[str, sa.Executable]] = {
@@ -116,7 +119,7 @@ class PostgresDialect(Dialect):
             from holdfast.stores.sql.connections import libpq_pipeline
 
             if libpq_pipeline.is_supported():
-                pipeline.enable_pipelines(engine, watchdog, libpq_pipeline.LibpqPipeline)
+                libpq_pipeline.enable_pipelines(engine, watchdog)
         if address.engine is None:
             engines.connect_to_address(engine, watchdog.call_driver)
         else:
@@ -233,8 +236,16 @@ class PostgresDialect(Dialect):
         return send(connection, _DRAW_NUMBER, {})
 
     def read_last_token(self, connection: Connection) -> int:
-        last = sa.func.pg_sequence_last_value(qualify_name(connection, tokens.name))
-        return int(connection.execute(sa.select(last)).scalar() or 0)
+        sequence = qualify_name(connection, tokens.name)
+        query = sa.select(
+            sa.func.pg_sequence_last_value(sequence),
+            sa.func.has_sequence_privilege(sequence, "SELECT, USAGE"),
+        )
+        last, may_read = connection.execute(query).one()
+        if not may_read:
+            # From PostgreSQL 18 on, the function returns null for a denial, as for an unused sequence. This raises the denial.
+            last = connection.execute(_SELECT_LAST_TOKEN).scalar_one()
+        return int(last or 0)
 
     def raise_token_floor(self, connection: Connection, floor: int) -> str | None:
         """Set the sequence while grants are blocked, because setting it after a concurrent grant could move it backwards."""
