@@ -51,7 +51,7 @@ NEEDS = {
     **dict.fromkeys(CLUSTERS, "node_processes"),
 }
 COLUMNS = (*STORES, "testing")
-"""A module may name its own `STORES`. `testing` is `holdfast.testing`, which has no address."""
+"""A module or a class may name its own `STORES`. `testing` is `holdfast.testing`, which has no address."""
 WHOLE = ("memory", *CLUSTERS)
 """Those that run the lock table itself, and so have all of it."""
 STYLES_BY_STORE = {"mysql": ("blocking",), "mariadb": ("async",)}
@@ -77,7 +77,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         return
     names = NETWORKED if "proxied" in metafunc.fixturenames else STORES
     names = WHOLE if "whole_table" in metafunc.fixturenames else names
-    names = getattr(metafunc.module, "STORES", names)
+    names = getattr(metafunc.cls or metafunc.module, "STORES", names)
 
     def build_marks(store: str, style: str | None = None) -> list[pytest.MarkDecorator]:
         marks = [pytest.mark.needs(NEEDS[store])] if store in NEEDS else []

@@ -56,7 +56,9 @@ REACH_FRACTION: Final = 5 / 4
 ERROR_NAME: Final = "StoreWentBack"
 """The error that the doubt of a revived attempt shows."""
 
-REVIVED_MESSAGE: Final = "the store had lost the end of a %s on %r, as after a failover or a restore, so the client has ended it again"
+REVIVED_MESSAGE: Final = (
+    "the store had lost the end of a %s on %r, as after a failover or a restore; it is ended again"
+)
 
 
 class _Snapshot(NamedTuple):

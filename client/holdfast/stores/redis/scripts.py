@@ -338,13 +338,7 @@ end
 return '{}'
 """
 
-# A session may have too many holds, waiters and requests for one script. So one script names those of a kind, and the
-# other describes some of them. It omits those that have ended in between.
-_NAMES: Final = """
-local sid, kind = ARGV[1], ARGV[2]
-return cjson.encode(table.concat(call(kind == 'sw' and 'SMEMBERS' or 'HKEYS', P .. kind .. ':' .. sid), ' '))
-"""
-
+# Describe some entries of a session's `sh`, `sw` or `r`, and omit those that have ended.
 _DESCRIBE: Final = """
 local sid, kind, found = ARGV[1], ARGV[2], {}
 local describe = {
@@ -418,7 +412,6 @@ SCRIPTS: Final = {
     "release": _PRELUDE + FORCE_FUNCTIONS + _RELEASE_FUNCTION + _RELEASE,
     "force": _PRELUDE + NEXT_FENCE + FORCE_FUNCTIONS + _FORCE,
     "cancel": _PRELUDE + _RELEASE_FUNCTION + _CANCEL,
-    "names": _PRELUDE + _NAMES,
     "describe": _PRELUDE + _DESCRIBE,
     "drop wait": _PRELUDE + _DROP_WAIT,
     "read": _PRELUDE + _VIEW_FUNCTION + "return cjson.encode(view(ARGV[1]))",

@@ -71,6 +71,8 @@ LISTEN_SECONDS: Final = RESPONSE_TIMEOUT_SECONDS / 2
 """The timeout of one pub/sub read. It is below the socket timeout, at which redis-py would drop an idle connection."""
 HOLDS_PER_SCRIPT: Final = 500
 """The number of holds, waiters or requests that one script verifies or describes, which blocks Redis for about a millisecond."""
+LISTING_COMMANDS: Final = {"sh": "HKEYS", "r": "HKEYS", "sw": "SMEMBERS"}
+"""The commands that name a session's holds, requests and waiters. Inside a script, they would block Redis ten times as long."""
 WAITER_RETRY_MS: Final = 500
 """A waiter's retry delay after Redis was unreachable."""
 
@@ -223,7 +225,8 @@ class RedisStore(Store):
         )
 
     async def _list_names(self, session: str, kind: str) -> list[int]:
-        return [int(each) for each in (await self._run_lua("names", session, kind)).split()]
+        names = await self._run_lua(LISTING_COMMANDS[kind], f"{PREFIX}{kind}:{session}")
+        return [int(each) for each in names]
 
     async def _describe(self, session: str, kind: str, names: list[int]) -> dict[int, Any]:
         found: dict[str, Any] = {}
@@ -297,7 +300,7 @@ class RedisStore(Store):
         return outcome
 
     async def _run_lua(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
-        """Run a Lua script and return its decoded result, raising `Refusal`, `NotSent` or `NoResponse` on failure."""
+        """Run a Lua script or a listing command, and return its result. Raise `Refusal`, `NotSent` or `NoResponse` on failure."""
         task = cast("asyncio.Task[Any]", asyncio.current_task())
         cancellations = task.cancelling()
         try:
@@ -368,16 +371,8 @@ class RedisStore(Store):
     async def _eval_script(
         self, connection: Any, script: str, arguments: tuple[object, ...]
     ) -> Any:
-        # The check is sent as source, which tests the right to EVAL.
-        named = ("EVAL", SCRIPTS[script]) if script == "check" else ("EVALSHA", _SHA[script])
         try:
-            try:
-                command = *named, 1, PREFIX, *arguments
-                await connection.send_packed_command(pack_command(connection, command))
-                found = msgspec.json.decode(await connection.read_response())
-            except NoScriptError:  # nothing ran
-                await connection.send_command("EVAL", SCRIPTS[script], 1, PREFIX, *arguments)
-                found = msgspec.json.decode(await connection.read_response())
+            found = await _exchange(connection, script, arguments)
         except (RedisError, OSError) as error:
             if known := classify_script_error(error):
                 raise known from error
@@ -429,6 +424,22 @@ class Subscriber(Listener):
                         self._note_attempt(is_listening=True)
                     case {"type": "message", "data": number} if number.isdecimal():
                         self._wakes.wake(int(number))
+
+
+async def _exchange(connection: Any, script: str, arguments: tuple[object, ...]) -> Any:
+    """Send a script or a listing command, and return its decoded response."""
+    if script in LISTING_COMMANDS.values():
+        await connection.send_command(script, *arguments)
+        return await connection.read_response()
+    # The check is sent as source, which tests the right to EVAL.
+    named = ("EVAL", SCRIPTS[script]) if script == "check" else ("EVALSHA", _SHA[script])
+    try:
+        command = *named, 1, PREFIX, *arguments
+        await connection.send_packed_command(pack_command(connection, command))
+        return msgspec.json.decode(await connection.read_response())
+    except NoScriptError:  # nothing ran
+        await connection.send_command("EVAL", SCRIPTS[script], 1, PREFIX, *arguments)
+        return msgspec.json.decode(await connection.read_response())
 
 
 def _parse_acquire_result(
