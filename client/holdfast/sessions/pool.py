@@ -227,7 +227,7 @@ class SessionPool:
 
     async def suspend(self) -> None:
         """End all background tasks, because the event loop ends. Releases and cancels may finish first."""
-        waits = [start_task(each.finish_cleanups(), "clean up") for each in self._open]
+        waits = [start_task(each.finish_background_work(), "clean up") for each in self._open]
         await asyncio.gather(*waits)
         groups = [self._background, *(each.background for each in self._open)]
         for each in groups:

@@ -37,6 +37,7 @@ from holdfast.protocol.claims import Claims, DropWaitBody, HoldClaim, ListClaims
 from holdfast.protocol.decoding import decode_response
 from holdfast.runtime.forks import count_forks
 from holdfast.runtime.logs import log
+from holdfast.sessions.cleanup import wait_briefly
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -95,6 +96,7 @@ class RevivalSearch:
         """The time after which the store can no longer revive any request that has ended so far."""
         self._next_look_at = -math.inf
         self._look: asyncio.Task[None] | None = None
+        """The look that runs, or that was cancelled before it could finish."""
 
     def look_if_needed(self, background: BackgroundTasks) -> None:
         """Start a look in `background`, unless none is due or needed. Call this after each successful renewal."""
@@ -104,10 +106,25 @@ class RevivalSearch:
             self._ended_count = ended_count
             self._revivable_until = now + self._ttl
         is_needed = self._snapshots[-1].at < self._revivable_until
-        is_running = self._look is not None and self._look in background
-        if is_needed and not is_running and now >= self._next_look_at and not self._is_forked():
+        if is_needed and now >= self._next_look_at:
             self._next_look_at = now + self._ttl * PAUSE_FRACTION
-            self._look = background.spawn(self._look_and_end(), "look for revived locks")
+            self._ensure_look(background)
+
+    async def finish_look(self, background: BackgroundTasks) -> None:
+        """Wait briefly for an unfinished look, because the event loop ends. With a loop for each call, none would ever finish."""
+        if self._look is not None:
+            await wait_briefly(self._ensure_look(background), self._requester.clock)
+            self._look = None
+
+    def _ensure_look(self, background: BackgroundTasks) -> asyncio.Task[None]:
+        if self._look is None or self._look not in background:
+            self._look = background.spawn(self._run_look(), "look for revived locks")
+        return self._look
+
+    async def _run_look(self) -> None:
+        if not self._is_forked():
+            await self._look_and_end()
+        self._look = None
 
     def _is_forked(self) -> bool:
         return count_forks() != self._forks

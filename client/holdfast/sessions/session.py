@@ -352,11 +352,14 @@ class Session:
         if self._is_being_cleaned_up(hold) and self.ended.get_loop() is find_running_loop():
             await self._wait_briefly(self._cleaning[hold])
 
-    async def finish_cleanups(self) -> None:
-        """Wait for the remaining releases and cancels while the store keeps acknowledging them, because the event loop ends.
+    async def finish_background_work(self) -> None:
+        """Give the background requests a last chance, because the event loop ends. `asyncio.run` has cancelled their tasks."""
+        await self._finish_cleanups()
+        if self._revivals is not None and not (self._is_store_silent or self.ended.done()):
+            await self._revivals.finish_look(self._background)
 
-        `asyncio.run` has cancelled their tasks by now. What a silent store has not acknowledged is left to the next loop.
-        """
+    async def _finish_cleanups(self) -> None:
+        """Wait for the remaining releases and cancels while the store keeps acknowledging them. The next loop sends the rest."""
         if self._is_store_silent or self.ended.done() or not self._cleaning:
             return
         for hold in list(self._cleaning):

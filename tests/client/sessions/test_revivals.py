@@ -46,7 +46,9 @@ class World:
         self.before_answer = lambda: None
         self.background = BackgroundTasks()
         requester = SimpleNamespace(
-            clock=SimpleNamespace(now=lambda: self.now),
+            clock=SimpleNamespace(
+                now=lambda: self.now, sleep_until=lambda _: asyncio.Event().wait()
+            ),
             admission=Admission(),
             endpoints=SimpleNamespace(current=""),
             transport=self,
@@ -229,12 +231,17 @@ async def test_forked_child_ends_nothing_of_its_parent(monkeypatch, is_during_lo
     assert len(world.asked) == 1 + is_during_look
 
 
-async def test_look_that_is_cancelled_with_its_event_loop_does_not_stop_later_ones():
+async def test_looks_that_are_cancelled_with_each_event_loop_still_end_a_revived_hold():
     world = World()
     world.finish(world.hold())
-    world.search.look_if_needed(world.background)
-    world.background.cancel_all()
-    await asyncio.sleep(0)
-    world.background = BackgroundTasks()
-    await world.tick(TICKS_PER_RENEWAL)
-    assert len(world.asked) == 1
+    world.state.holds[1] = 1
+    for _ in range(2):
+        world.now += TICKS_PER_RENEWAL
+        world.background = BackgroundTasks()
+        world.search.look_if_needed(world.background)
+        world.background.cancel_all()
+        await world.background.wait_for_all()
+        await world.search.finish_look(world.background)
+    assert not world.state.holds
+    await world.search.finish_look(world.background)
+    assert len(world.asked) == 2
