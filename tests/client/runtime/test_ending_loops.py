@@ -155,7 +155,7 @@ async def test_ending_loop_waits_for_a_backlog_of_withdrawals_while_they_are_ack
     await asyncio.wait(waiters)
     monkeypatch.setattr(cleanup, "wait_briefly", acknowledge_one)
 
-    await session.finish_cleanups()
+    await session.finish_background_work()
 
     assert (gates, session.is_idle) == ([], True)
 
