@@ -143,7 +143,8 @@ class BlockingDriver:
         if call.options is not DEFAULTS:
             if _needs_reuse_or_own_session(call.options):
                 return False
-            if self._holds.find_read_holds(call.keys, call.options, call.holder):
+            is_shared = call.options.mode == "shared"
+            if is_shared and self._holds.find_read_holds(call.keys, call.options, call.holder):
                 return False  # a nested reader must not queue
         if tracing.recorder is not None:
             return False  # the loop records the spans

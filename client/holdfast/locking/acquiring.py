@@ -34,7 +34,7 @@ from holdfast.errors import NotAcquired
 from holdfast.grant import wrap_hold
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
-from holdfast.options import DEFAULTS, BorrowingOptions, SkippableOptions
+from holdfast.options import BorrowingOptions, SkippableOptions
 from holdfast.sessions.hold import MANUAL
 
 if TYPE_CHECKING:
@@ -86,14 +86,11 @@ class Acquirer:
         if tracing.recorder is not None:
             work = partial(self._reuse_or_request, call, takeover)
             return tracing.recorder.trace_acquire(work, keys, _expects_refusals(call))
-        # Every lender is in the index by key.
-        if self._holds.by_key or (options is not DEFAULTS and self._may_reenter(call)):
+        if options.reentrant or self._holds.by_key:  # every lender is in that index
+            return self._reuse_or_request(call, takeover)
+        if options.mode == "shared" and self._holds.is_holding(holder):  # perhaps a nested reader
             return self._reuse_or_request(call, takeover)
         return AcquireLoop(self.steps, call, takeover).run()
-
-    def _may_reenter(self, call: AcquireCall) -> bool:
-        options = call.options
-        return options.reentrant or (options.is_reader and self._holds.is_holding(call.holder))
 
     async def _reuse_or_request(self, call: AcquireCall, takeover: Takeover | None) -> ClientHold:
         lenders = self._holds.find_lenders(call.keys, call.options, call.holder)
