@@ -96,7 +96,7 @@ async def test_readers_share_and_a_writer_waits_for_all(
         writing = asyncio.create_task(writer.acquire_lock(key, wait=30.0))
         await queue_is(key, 1)
         with pytest.raises(holdfast.NotAcquired):
-            async with other.shared(key):
+            async with clients().shared(key):
                 pass
         assert not writing.done()
     assert await writing
