@@ -22,7 +22,7 @@ STORES: Final = (*SQL_STORES, REDIS.store)
 LEASES: Final = 2
 """The number of leases within which the product ends what no caller has. No workload gives a lock a longer `ttl` of its own."""
 GRACE_SECONDS: Final = 10.0
-"""Further time for a busy machine, and for the leases of older clients. What is stranded stays for ever, so it is still found."""
+"""Further time for a busy machine, and for the leases of older clients. A stranded hold stays for ever, so it is still found."""
 ENDED_STATES: Final = ("done", "declined", "pending", "in_doubt")
 """The reasons for which a key may stay closed. A declined key is done with a final error."""
 
