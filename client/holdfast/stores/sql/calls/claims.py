@@ -8,6 +8,7 @@ from sqlalchemy import func, select
 
 from holdfast.protocol.claims import Claims, HoldClaim, WaitClaim
 from holdfast.stores.sql.connections.pipeline import send
+from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import key_rows, shares
 from holdfast.stores.sql.rows.statements import DEQUEUE
 from holdfast.stores.sql.schema.tables import locks, queue, requests, sessions
@@ -31,15 +32,15 @@ def list_claims(connection: Connection, asked: ListClaimsBody, in_use: Collectio
     is_recent = locks.c.session == session, locks.c.token > asked.after
     newest_token = connection.scalar(select(func.max(locks.c.token)).where(*is_recent))
     lasting = select(locks.c.token, locks.c.key).where(locks.c.ended.is_(None))
-    held = shares.list_memberships(connection, session)
+    held = {(each.token, each.key) for each in shares.list_memberships(connection, session)}
     if newest_token is not None:
-        held += connection.execute(lasting.where(*is_recent))
+        held |= {(each.token, each.key) for each in connection.execute(lasting.where(*is_recent))}
     for first in range(0, len(asked.tokens), TOKENS_PER_QUERY):
-        is_named = locks.c.token.in_(asked.tokens[first : first + TOKENS_PER_QUERY])
-        held += connection.execute(lasting.where(locks.c.session == session, is_named))
+        tokens = asked.tokens[first : first + TOKENS_PER_QUERY]
+        held |= get_dialect(connection).read_held_keys(connection, session, tokens)
     waiting = select(queue.c.number, queue.c.key).where(queue.c.session == session)
 
-    held_keys = _choose_keys([(each.token, each.key) for each in held if each.token not in in_use])
+    held_keys = _choose_keys([(token, key) for token, key in held if token not in in_use])
     awaited_keys = _choose_keys([(each.number, each.key) for each in connection.execute(waiting)])
     unsettled = _list_unsettled_requests(connection, session) if held_keys or awaited_keys else []
     by_token = {each.token: each.request_id for each in unsettled}

@@ -17,7 +17,7 @@ from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import groups, key_rows, shares
 from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.key_rows import SessionOverdue, notify_waiters
-from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, LOCK_SESSION, SELECT_SESSIONS
+from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, LOCK_SESSION, SELECT_SESSION
 from holdfast.stores.sql.schema.tables import locks, now_ms, queue, records, requests, sessions
 from holdfast.wire import Code
 
@@ -149,7 +149,7 @@ def read_session(connection: Connection, session: str) -> Row[Any] | None:
 
 def send_session_query(connection: Connection, session: str) -> Rows:
     """Query the row of `session` and the database's time. In pipeline mode, the query may be deferred until its result is read."""
-    return send(connection, SELECT_SESSIONS, {"some_sessions": [session]})
+    return send(connection, SELECT_SESSION, {"a_session": session})
 
 
 def require_live_session(session: Row[Any] | None) -> Row[Any]:

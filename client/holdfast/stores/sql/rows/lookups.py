@@ -15,7 +15,7 @@ call follows these rules:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, Select
 
 Query = TypeVar("Query", bound="Select[Any]")
+_ONE: Final = sa.literal_column("1", sa.Integer)
 
 
 class unindexed(FunctionElement[Any]):
@@ -80,6 +81,14 @@ def select_by_index(query: Query, column: ColumnElement[Any], values: Any) -> Qu
     return query.where(look_up(column, values)).order_by(column)
 
 
+def select_newest(query: Query, column: ColumnElement[Any], value: Any) -> Query:
+    """Limit `query` to the row with `value` in the unique `column`.
+
+    The search runs backwards and stops at that row, so it usually passes none of the versions that a long transaction keeps.
+    """
+    return query.where(look_up(column, value)).order_by(column.desc()).limit(_ONE)
+
+
 def has_row(query: Select[Any]) -> ColumnElement[bool]:
     """Build the condition that `query`, which selects a constant, has a row. Unlike EXISTS, it never becomes a join."""
-    return query.limit(sa.literal_column("1")).scalar_subquery().isnot(None)
+    return query.limit(_ONE).scalar_subquery().isnot(None)

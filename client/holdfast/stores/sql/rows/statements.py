@@ -23,7 +23,13 @@ from sqlalchemy import (
     update,
 )
 
-from holdfast.stores.sql.rows.lookups import has_row, look_up, select_by_index, unindexed
+from holdfast.stores.sql.rows.lookups import (
+    has_row,
+    look_up,
+    select_by_index,
+    select_newest,
+    unindexed,
+)
 from holdfast.stores.sql.schema.tables import (
     DETAILS_COLUMN,
     generations,
@@ -113,7 +119,7 @@ def add_conflict_clause(
     )
 
 
-SELECT_REQUEST: Final[Select[Any]] = (
+SELECT_REQUEST: Final[Select[Any]] = select_newest(
     select(
         sessions.c.id,
         sessions.c.ttl_ms,
@@ -128,20 +134,25 @@ SELECT_REQUEST: Final[Select[Any]] = (
         requests.c.number,
         requests.c.outcome,
         now_ms().label("now"),
-    )
-    .select_from(sessions.outerjoin(requests, IS_THE_REQUEST))
-    .where(sessions.c.id == bindparam("a_session"))
+    ).select_from(sessions.outerjoin(requests, IS_THE_REQUEST)),
+    sessions.c.id,
+    bindparam("a_session"),
 )
 """The query for session `a_session`, joined with its stored request `a_request` if there is one."""
 
-SELECT_SESSIONS: Final[Select[Any]] = select(
+_SESSION_ROWS: Final[Select[Any]] = select(
     sessions.c.id,
     sessions.c.ttl_ms,
     sessions.c.deadline_ms,
     sessions.c.ended,
     sessions.c.settled,
     now_ms().label("now"),
-).where(sessions.c.id.in_(bindparam("some_sessions", expanding=True)))
+)
+SELECT_SESSION: Final = select_newest(_SESSION_ROWS, sessions.c.id, bindparam("a_session"))
+"""The query for session `a_session`, with the current time."""
+SELECT_SESSIONS: Final = _SESSION_ROWS.where(
+    sessions.c.id.in_(bindparam("some_sessions", expanding=True))
+)
 """The query for the sessions with ids `some_sessions`, with the current time."""
 
 LOCK_SESSION: Final = (
