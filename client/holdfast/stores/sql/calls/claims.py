@@ -16,7 +16,7 @@ from holdfast.stores.sql.schema.tables import locks, queue, requests, sessions
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from sqlalchemy import Connection, Row
+    from sqlalchemy import Connection, Row, Select
 
     from holdfast.protocol.claims import ListClaimsBody
 
@@ -59,9 +59,9 @@ def _choose_keys(rows: list[tuple[int, str]]) -> dict[int, str]:
 
 def _list_unsettled_requests(connection: Connection, session: str) -> Sequence[Row[Any]]:
     settled = select(sessions.c.settled).where(sessions.c.id == session).scalar_subquery()
-    unsettled = select(requests.c.request_id, requests.c.token, requests.c.number).where(
-        requests.c.session == session, requests.c.request_id > settled
-    )
+    unsettled: Select[Any] = select(
+        requests.c.request_id, requests.c.token, requests.c.number
+    ).where(requests.c.session == session, requests.c.request_id > settled)
     return connection.execute(unsettled).all()
 
 
