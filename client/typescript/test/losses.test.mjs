@@ -121,8 +121,15 @@ test("a session that ends before its opening is answered is replaced", async (t)
 });
 
 test("an acquire gives up if every session ends before its opening is answered", async (t) => {
-  const { hf } = await start(t, { sessions: GONE });
-  await assert.rejects(hf.acquireLock("k"), /the session ended repeatedly/);
+  let openings = 0;
+  const sessions = (body) => {
+    openings++;
+    return GONE(body);
+  };
+  const { hf } = await start(t, { sessions });
+  const expected = { name: "Unreachable", message: /the session ended repeatedly/ };
+  await assert.rejects(hf.acquireLock("k", { waitMs: 3_000 }), expected);
+  assert.ok(openings < 10, `${openings} openings`);
 });
 
 test("a lock that was never requested has no unknown outcome", async (t) => {

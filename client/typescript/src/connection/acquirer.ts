@@ -8,6 +8,7 @@
 // All new acquires of a client use its *current* session. The first acquire opens it, and so does one that finds it ended,
 // retired or full. A session that was replaced lives on until its locks are released.
 
+import { setTimeout as sleep } from "node:timers/promises";
 import { errorFromProblem, UnknownOutcome, Unreachable } from "../errors.js";
 import { type AcquireCall, type Answer, type AskTerms, quoteKeys } from "./call.js";
 import { Withdrawals } from "./cleanup.js";
@@ -25,6 +26,9 @@ import type { Transport } from "./transport.js";
  * A *lapse* is a request whose session or grant has ended too early (`LAPSED`), or a session whose lease is over before its use.
  */
 const LAPSES_MAX = 3;
+/** After a session that has ended before its opening was answered, an ask pauses this long for each of its earlier lapses. */
+const REOPEN_PAUSE_MS = 200;
+const REOPEN_PAUSE_MS_MAX = 1_000;
 
 interface SessionSettings {
   ttlMs: number;
@@ -77,12 +81,15 @@ export class Acquirer {
       } else {
         const opening = this.#replaceOrKeepSession(call, terms, mayHaveBeenGranted);
         const session = await untilAborted(opening, call.signal);
+        if (session === LAPSED) {
+          const pauseMs = Math.min(lapses * REOPEN_PAUSE_MS, REOPEN_PAUSE_MS_MAX);
+          await untilAborted(sleep(pauseMs), call.signal);
+        }
         if (session === LAPSED || session.remainingMs() === 0) lapses++;
       }
     }
-    throw new UnknownOutcome(
-      `the session ended repeatedly during the acquire of ${quoteKeys(call.keys)}; retry, or raise ttlMs`,
-    );
+    const message = `the session ended repeatedly during the acquire of ${quoteKeys(call.keys)}; retry, or raise ttlMs`;
+    throw mayHaveBeenGranted ? new UnknownOutcome(message) : new Unreachable(message);
   }
 
   /**
