@@ -118,11 +118,34 @@ async def test_nested_reader_enters_its_own_lock_only_while_a_writer_waits(
         await queue_is(key, 1)
         async with reader.shared(key, wait=wait) as inner:
             assert inner is outer
-        async with reader.shared([key, f"{key}/more"], wait=wait) as wider:
-            assert wider.fences == {key: outer.fence, f"{key}/more": wider.token}
+        with pytest.raises(holdfast.NotAcquired) as refused:
+            await reader.shared([key, f"{key}/more"], wait=wait).acquire()
+        assert refused.value.code == ("held" if wait == 0 else "deadlock")
         lock = await reader.read_lock(key)
         assert ([each.token for each in lock.holders], lock.queue_length) == ([outer.token], 1)
     assert await writing
+
+
+async def test_nested_reader_waits_for_a_further_key_behind_that_keys_writer(
+    clients: Clients, key: str, queue_is: QueueIs
+) -> None:
+    reader, more = clients(), f"{key}/more"
+
+    async def read() -> tuple[str, ...]:
+        async with reader.shared(key), reader.shared([key, more], wait=30.0) as inner:
+            return inner.keys
+
+    async def write() -> None:
+        async with clients().lock(more, wait=30.0):
+            pass
+
+    async with clients().lock(more):
+        writing = asyncio.create_task(write())
+        await queue_is(more, 1)
+        reading = asyncio.create_task(read())
+        await queue_is(more, 2)
+    await writing
+    assert await reading == (key, more)
 
 
 async def test_blocking_nested_reader_passes_a_writer_of_several_keys(

@@ -505,8 +505,7 @@ def test_commit_in_a_block_does_not_free_its_borrowed_keys(shop, earlier, begins
 
 
 @both
-@pytest.mark.parametrize("keys", ["k", ["k", "j"]])
-def test_transaction_keeps_the_key_that_its_nested_reader_took_behind_a_writer(shop, keys):
+def test_transaction_keeps_the_key_that_its_nested_reader_took_behind_a_writer(shop):
     def write():
         with shop.hf.lock("k", wait=50) as grant:
             return grant.token
@@ -514,7 +513,7 @@ def test_transaction_keeps_the_key_that_its_nested_reader_took_behind_a_writer(s
     with shop.database.begin():
         with shop.hf.shared("k") as outer:
             writer = start_waiting(shop, write, "k")
-            assert take(shop, keys, mode="shared", wait=50).fence_for("k") == outer.fence
+            assert take(shop, "k", mode="shared", wait=50).fence_for("k") == outer.fence
         assert [each.token for each in shop.hf.read_lock("k").holders] == [outer.token]
     assert writer.result(50) > outer.token
 

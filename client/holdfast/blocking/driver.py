@@ -144,7 +144,7 @@ class BlockingDriver:
             if _needs_reuse_or_own_session(call.options):
                 return False
             is_shared = call.options.mode == "shared"
-            if is_shared and self._holds.find_read_holds(call.keys, call.options, call.holder):
+            if is_shared and self._holds.list_read_holds(call.keys, call.options, call.holder):
                 return False  # a nested reader must not queue
         if tracing.recorder is not None:
             return False  # the loop records the spans

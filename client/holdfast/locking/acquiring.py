@@ -18,7 +18,7 @@ A *nested reader* must never queue for a key that it already reads:
     time 2  the function's helper takes k as a reader; in the queue it would wait for the writer, and so for itself
 
 So it first asks without queueing, which gives it a lock of its own unless something is in its way. If it is refused for waiters,
-it enters the caller's lock. If that has only some of the keys, it is their lender, and the reader waits for the others alone.
+it enters the caller's lock. If no lock of the caller has all its keys, it gets `Deadlock` instead of waiting behind the writer.
 """
 
 from __future__ import annotations
@@ -30,11 +30,15 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec.structs import replace
 
 from holdfast import tracing, wire
-from holdfast.errors import NotAcquired
+from holdfast.connection.admission import CONTINUING
+from holdfast.errors import Deadlock, NotAcquired, UnknownOutcome, Unreachable
 from holdfast.grant import wrap_hold
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.options import BorrowingOptions, SkippableOptions
+from holdfast.protocol.bodies import ReadLocksBody
+from holdfast.results.parsing import parse_lock_info
+from holdfast.runtime.logs import log
 from holdfast.sessions.hold import MANUAL
 
 if TYPE_CHECKING:
@@ -45,6 +49,13 @@ if TYPE_CHECKING:
     from holdfast.locking.acquire_steps import AcquireSteps
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import ClientHold
+
+_TEMPORARY_CODES: Final = (wire.Code.HELD, wire.Code.CLOSED)
+"""The refusals of a request without a wait that a wait may outlast."""
+_OWN_READER_MESSAGE: Final = (
+    "the caller already reads {!r}, for which a writer waits, so this lock would wait for itself; take that key and the "
+    "further ones in separate shared locks, or all of them in the outer lock"
+)
 
 
 class Acquirer:
@@ -99,61 +110,50 @@ class Acquirer:
         held = self._find_hold_to_enter(call, lenders)
         if held is not None and _try_to_enter(held, call, takeover):
             return held
-        if self._holds.find_read_holds(call.keys, call.options, call.holder):
+        if self._holds.list_read_holds(call.keys, call.options, call.holder):
             return await self._acquire_for_nested_reader(call, takeover)
         return await AcquireLoop(self.steps, call, takeover).run()
 
     async def _acquire_for_nested_reader(
         self, call: AcquireCall, takeover: Takeover | None
     ) -> ClientHold:
-        """Acquire shared keys of which the caller already reads some, without queueing for those."""
-        started_at = self._requester.clock.now() if call.started_at is None else call.started_at
+        """Acquire shared keys of which the caller already reads some, without queueing behind a writer that waits for it."""
+        started_at = self._requester.clock.now()
         try:
             return await AcquireLoop(self.steps, call, takeover, may_queue=False).run()
         except NotAcquired as refusal:
-            if not _may_go_on(refusal, call.options):
+            # The caller's locks are looked up again, because they may have ended meanwhile.
+            own = self._holds.list_read_holds(call.keys, call.options, call.holder)
+            for hold in own if _is_only_behind_waiters(refusal) else ():
+                has_all_keys = set(call.keys) <= set(hold.response.keys)
+                if has_all_keys and _try_to_enter(hold, call, takeover):
+                    return hold
+            if refusal.code not in _TEMPORARY_CODES or call.options.wait_seconds <= 0:
                 raise
-            is_behind_waiters = _is_only_behind_waiters(refusal)
-        call = replace(call, started_at=started_at)
-        # The caller's locks are looked up again, because they may have ended meanwhile.
-        own = self._holds.find_read_holds(call.keys, call.options, call.holder)
-        if own and any(key not in own for key in call.keys):
-            return await self._borrow_for_nested_reader(call, takeover, own)
-        if not (own and is_behind_waiters):
-            return await AcquireLoop(self.steps, call, takeover).run()
-        held = self._join_read_holds(call, own)
-        if _are_in_use(own, borrower=held) and _try_to_enter(held, call, takeover):
-            return held
-        return await self._reuse_or_request(call, takeover)
+            has_waiters = refusal.queue_length > 0
+        if has_waiters and not self._requester.admission.capacity.detects_deadlocks:
+            await self._raise_if_writer_waits(call, own)
+        return await AcquireLoop(self.steps, replace(call, started_at=started_at), takeover).run()
 
-    def _join_read_holds(self, call: AcquireCall, own: dict[str, ClientHold]) -> ClientHold:
-        """Return the newest of the caller's locks `own`. If there are others, it borrows their keys, and gets a new grant."""
-        newest = max(own.values(), key=lambda each: each.token)
-        if len(set(own.values())) > 1:
-            for other in own.values():
-                other.is_reentered = True
-                newest.borrow_from(other)
-            grant = self.steps.allocate_grant(call.options)
-            wrap_hold(grant, newest)
-            _show_borrowed_keys(grant, tuple(dict.fromkeys(call.keys + grant.keys)), own)
-        return newest
+    async def _raise_if_writer_waits(self, call: AcquireCall, own: list[ClientHold]) -> None:
+        """Raise `Deadlock`, as a cluster would, if a writer waits for a key of `call` that a block of the caller reads."""
+        read_keys = {key for hold in own if hold.has_running_block for key in hold.response.keys}
+        for key in sorted(read_keys.intersection(call.keys)):
+            if await self._is_writer_behind_readers(key):
+                raise Deadlock(_OWN_READER_MESSAGE.format(key), keys=call.keys)
 
-    async def _borrow_for_nested_reader(
-        self, call: AcquireCall, takeover: Takeover | None, own: dict[str, ClientHold]
-    ) -> ClientHold:
-        """Acquire the keys that the caller's locks `own` lack. Start over if one of those ends during the wait."""
-        for lender in own.values():
-            lender.is_reentered = True
+    async def _is_writer_behind_readers(self, key: str) -> bool:
+        """Return whether the store shows a writer that waits for the readers of `key`. A failed read is no evidence."""
         try:
-            hold = await self._borrow_and_request_rest(call, takeover, own)
-        except NotAcquired as refusal:
-            refusal.keys = call.keys
-            raise
-        if _are_in_use(own, borrower=hold):
-            return hold
-        hold.give_back(call.user)
-        hold.session.clean_up(hold)
-        return await self._reuse_or_request(call, takeover)
+            final = await self._requester.send_with_place(ReadLocksBody(key), CONTINUING)
+        except (Unreachable, UnknownOutcome) as error:
+            log.debug("could not read the waiters of %r: %s", key, error)
+            return False
+        if final.response.code is not None:
+            return False
+        lock = parse_lock_info(final.response.body)
+        is_read = all(each.mode == "shared" for each in lock.holders)
+        return is_read and any(each.mode == "exclusive" for each in lock.waiters)
 
     async def _borrow_and_request_rest(
         self, call: AcquireCall, takeover: Takeover | None, lenders: dict[str, ClientHold]
@@ -195,17 +195,6 @@ def _try_to_enter(held: ClientHold, call: AcquireCall, takeover: Takeover | None
     return False
 
 
-def _are_in_use(lenders: Mapping[str, ClientHold], borrower: ClientHold) -> bool:
-    """Return whether `borrower` has become a user of its `lenders` before any of them was lost or released."""
-    return all(it.has_user_besides(borrower) and it.remaining() > 0.0 for it in lenders.values())
-
-
-def _may_go_on(refusal: NotAcquired, options: LockOptions) -> bool:
-    """Return whether a nested reader may still get its keys after `refusal`, under its own locks or by waiting."""
-    can_be_waited_out = refusal.code in (wire.Code.HELD, wire.Code.CLOSED)
-    return _is_only_behind_waiters(refusal) or (can_be_waited_out and options.wait_seconds > 0)
-
-
 def _is_only_behind_waiters(refusal: NotAcquired) -> bool:
     """Return whether a reader was refused for waiters. If a writer holds a key instead, the caller's lock on it has ended."""
     return refusal.queue_length > 0 and all(each.mode == "shared" for each in refusal.holders)
@@ -221,13 +210,13 @@ def _expects_refusals(call: AcquireCall) -> bool:
 def _show_borrowed_keys(
     grant: Grant, keys: tuple[str, ...], lenders: Mapping[str, ClientHold]
 ) -> None:
-    """Add to `grant` the keys that the caller or its open database transaction already holds (`lenders`).
+    """Add to `grant` the keys that the caller's open database transaction already holds (`lenders`).
 
     The grant gets the transaction's highest fencing token, so that fenced resources accept its writes. A shared key keeps the
     fence of its readers, because a higher one would shut the other readers out.
     """
     uses = [each.kept for each in lenders.values() if each.kept is not None]
-    grant.token = max([grant.token, *(each.newest_token for each in uses)])
+    grant.token = max(grant.token, *(each.newest_token for each in uses))
     for each in uses:
         each.newest_token = grant.token
     grant.keys = keys

@@ -6,12 +6,14 @@ caller cannot know which of its changes took effect.
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import describe_keys
+from holdfast.runtime.background import find_running_task
 from holdfast.runtime.forks import count_forks
 from holdfast.sessions.handover import END, Handover
 
@@ -224,6 +226,7 @@ class ClientHold(Handover):
         "holder",
         "hooks",
         "is_attempt",
+        "is_passed_on",
         "is_reentered",
         "is_unclean_on_error",
         "job",
@@ -273,13 +276,16 @@ class ClientHold(Handover):
         """The users of the hold, outermost first, each with the function that stops its body if the lock is lost."""
         self.kept: KeptState | None = None
         self.lenders: tuple[ClientHold, ...] = ()
-        """The holds, of a transaction or of an outer reader, from which this hold has borrowed keys."""
+        """The holds, kept by a transaction, from which this hold has borrowed keys."""
         self.hooks: Hooks = NO_HOOKS
         self.context: Context | None = None
         """The context variables of the acquire, for its callbacks."""
         self.time_limit: HoldTimeLimit | None = None
         self.is_attempt: bool = False
         self.is_reentered: bool = False
+        self.is_passed_on: bool = False
+        """Whether another task or thread has released a use of this re-entered lock. Its caller then acquires for others, as a
+        dispatcher does for its jobs. If it went on entering the lock as a nested reader, a waiting writer would starve."""
         self.is_unclean_on_error: bool = False
         self.outcome: ReleaseOutcome | None = None
         """What the release reports; None is a clean end."""
@@ -314,6 +320,11 @@ class ClientHold(Handover):
             isinstance(each, TransactionUse) or (isinstance(each, ClientHold) and each.is_only_kept)
             for each in users
         )
+
+    @property
+    def has_running_block(self) -> bool:
+        """Whether a `with` block or a decorated function uses the lock. Unlike `acquire()`, no other caller can end that use."""
+        return any(map(_is_block, self.list_running_users()))
 
     def list_transaction_uses(self) -> list[TransactionUse]:
         """Return the database transactions that keep the lock."""
@@ -375,6 +386,8 @@ class ClientHold(Handover):
         users = self.users
         if self.kept is not None:
             self._pass_to_transactions(self.kept, user)
+        if self.is_reentered and not (_is_block(user) or self._is_callers_code()):
+            self.is_passed_on = True
         if error is not None and self._is_outermost(user):
             self.error_type = type(error)
             if self.outcome not in ("no_effect", "unused") and is_work_failure(error):
@@ -383,6 +396,10 @@ class ClientHold(Handover):
         if self.grant is None:  # the hold has ended under this user
             self.drop_references()
         return not users and count_forks() == self._forks
+
+    def _is_callers_code(self) -> bool:
+        running = find_running_task() or threading.current_thread()
+        return running is self.caller or running is getattr(self.holder, "thread", None)
 
     def _pass_to_transactions(self, kept: KeptState, user: object) -> None:
         block = kept.blocks.pop(user, None)
@@ -404,7 +421,7 @@ class ClientHold(Handover):
             users = list(self.users)
         else:
             users = self.list_running_users()
-            users = [each for each in users if not getattr(each, "is_block", True)] or users
+            users = [each for each in users if not _is_block(each)] or users
         return users[-1] if users else None
 
     async def release_innermost(self) -> bool:
@@ -542,3 +559,8 @@ class ClientHold(Handover):
         """Raise `LockLost` when the `with` block of a lost lock exits, unless the block is already raising `error`."""
         if error is None:
             raise self.build_loss_error(loss)
+
+
+def _is_block(user: object) -> bool:
+    """Return whether the use of `user` ends by itself, rather than by a call of `release` or `release_lock`."""
+    return user is not MANUAL and getattr(user, "is_block", True)

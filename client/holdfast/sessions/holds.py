@@ -243,32 +243,18 @@ class HoldRegistry:
     ) -> ClientHold | None:
         """Return a lock that `holder` already holds on all of `keys` in the mode that `options` requests, or None."""
         for hold in self._valid_holds_of_holder(keys[0], holder):
-            if hold.kept is not None and hold.is_only_kept and not hold.is_attempt:
-                continue  # it is its transaction's, which `find_lenders` recognizes
-            granted = hold.response
-            is_same_mode = (granted.mode, granted.limit) == (options.mode, options.limit)
-            if (
-                is_same_mode
-                and hold.users
-                and is_in_context(hold)
-                and set(keys) <= set(granted.keys)
-            ):
+            if _may_reenter(hold, options) and set(keys) <= set(hold.response.keys):
                 return hold
         return None
 
-    def find_read_holds(
+    def list_read_holds(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
-    ) -> dict[str, ClientHold]:
-        """Return, by key, the shared locks that `holder` has on the `keys` of a reader. Prefer one lock with all the keys."""
+    ) -> list[ClientHold]:
+        """Return the shared locks that `holder` has on any of the `keys` of a reader, and has not passed on to others."""
         if not (options.is_reader and self.is_holding(holder)):
-            return {}
-        if (hold := self.find_reenterable(keys, options, holder)) is not None:
-            return dict.fromkeys(keys, hold)
-        found = self.find_lenders(keys, options, holder)
-        for key in keys:
-            if (hold := self.find_reenterable((key,), options, holder)) is not None:
-                found[key] = hold
-        return {key: hold for key, hold in found.items() if hold.response.mode == "shared"}
+            return []
+        holds = {hold: None for key in keys for hold in self._valid_holds_of_holder(key, holder)}
+        return [each for each in holds if _may_reenter(each, options) and not each.is_passed_on]
 
     def list_kept_holds(self, keys: Sequence[str]) -> list[ClientHold]:
         """Return the holds on any of `keys` that transactions may keep."""
@@ -331,6 +317,15 @@ class HoldRegistry:
         if (first := self._first_blocks.get(holder)) is not None and key in first.response.keys:
             found.append(first)
         return [each for each in found if each.holder is holder and each.remaining() > 0.0]
+
+
+def _may_reenter(hold: ClientHold, options: LockOptions) -> bool:
+    """Return whether the current code runs under `hold`, a lock of its holder, and asks for the same mode."""
+    if hold.kept is not None and hold.is_only_kept and not hold.is_attempt:
+        return False  # it is its transaction's, which `find_lenders` recognizes
+    granted = hold.response
+    is_same_mode = (granted.mode, granted.limit) == (options.mode, options.limit)
+    return is_same_mode and bool(hold.users) and is_in_context(hold)
 
 
 def _covers(hold: ClientHold, key: str, options: LockOptions) -> bool:

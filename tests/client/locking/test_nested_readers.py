@@ -102,15 +102,14 @@ async def test_permit_is_not_entered_again(cluster: Cluster, hf: holdfast.AsyncC
     assert await cluster.run(waiting)
 
 
-@pytest.mark.parametrize("keys", ["k", ["k", "more"]])
 @pytest.mark.parametrize("by_grant", [False, True])
 async def test_key_stays_held_for_the_inner_reader_if_the_outer_one_releases_first(
-    cluster: Cluster, hf: holdfast.AsyncClient, keys: Any, by_grant: bool
+    cluster: Cluster, hf: holdfast.AsyncClient, by_grant: bool
 ) -> None:
     lock = hf.shared("k")
     outer = await lock.acquire()
     writing = await queue_writer(cluster, "k")
-    async with hf.shared(keys):
+    async with hf.shared("k"):
         await (hf.release_lock(outer) if by_grant else lock.release())
         await cluster.advance(30)
         assert not writing.done()
@@ -128,19 +127,37 @@ async def test_inner_reader_does_not_enter_a_lock_that_a_writer_has_taken_over(
     writing.cancel()
 
 
-async def test_inner_reader_enters_under_several_outer_locks(
-    cluster: Cluster, hf: holdfast.AsyncClient
+@pytest.mark.parametrize("by_grant", [False, True])
+async def test_dispatcher_whose_jobs_release_its_locks_stops_entering_them(
+    cluster: Cluster, hf: holdfast.AsyncClient, by_grant: bool
 ) -> None:
-    first = hf.shared("a")
-    fence = (await first.acquire()).fence
-    async with hf.shared("b") as second:
-        writing = await queue_writer(cluster, "a")
-        async with hf.shared(["a", "b"], wait=None) as inner:
-            assert inner.fences == {"a": fence, "b": second.fence}
-            await first.release()
-            await cluster.advance(1)
-            assert not writing.done()
+    lock = hf.shared("k")
+    grant = await lock.acquire()
+    writing = await queue_writer(cluster, "k")
+    assert await lock.acquire() is grant
+    await lock.release()  # its own release is no evidence of jobs
+    assert await lock.acquire() is grant
+    await asyncio.create_task(hf.release_lock(grant) if by_grant else lock.release())
+    with pytest.raises(holdfast.NotAcquired):
+        await lock.acquire()
+    await hf.release_lock(grant)
     assert await cluster.run(writing)
+
+
+async def test_blocking_dispatcher_whose_threads_release_its_locks_stops_entering_them(
+    cluster: Cluster,
+) -> None:
+    hf = cluster.connect_sync()
+    grant = hf.shared("k").acquire()
+    writing = await queue_writer(cluster, "k")
+    assert hf.shared("k").acquire() is grant
+    hf.release_lock(grant)
+    assert hf.shared("k").acquire() is grant
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: hf.release_lock(grant)).result()
+    with pytest.raises(holdfast.NotAcquired):
+        hf.shared("k").acquire()
+    writing.cancel()
 
 
 async def test_further_key_is_waited_for_and_its_refusal_names_all_keys(
@@ -159,23 +176,24 @@ async def test_further_key_is_waited_for_and_its_refusal_names_all_keys(
     assert cluster.now() - began_at == pytest.approx(5, abs=0.1)
 
 
-async def test_key_that_is_lost_during_the_wait_for_a_further_one_is_acquired_again(
+async def test_inner_lock_with_a_further_key_outlasts_the_time_limit_of_the_outer_one(
     cluster: Cluster, hf: holdfast.AsyncClient
 ) -> None:
     other = cluster.connect()
     assert await other.acquire_lock("b")
 
     async def read_both(stack: AsyncExitStack) -> holdfast.Grant:
-        await hf.shared("a", max_hold=1).acquire()
+        await hf.shared("a", max_hold=30).acquire()
         return await stack.enter_async_context(hf.shared(["a", "b"], wait=60))
 
     async with AsyncExitStack() as stack:
         reading = asyncio.create_task(read_both(stack))
-        await cluster.advance(20)
+        await cluster.advance(1)
         assert await other.release_lock("b")
         inner = await cluster.run(reading)
-        assert inner.fences["a"] == inner.token
+        await cluster.advance(60)
         assert not inner.is_lost
+        assert not await other.acquire_lock("a")
 
 
 async def test_wait_of_an_inner_reader_outlasts_an_outage_longer_than_the_timeout(
