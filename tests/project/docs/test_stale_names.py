@@ -16,7 +16,7 @@ ALLOWED = {
     "Flask": "after_request current_app get_or_404 teardown_appcontext",
     "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths dirty_expire_centisecs overcommit_memory protocol_version",
     "systemd": "SyslogLevelPrefix UnsetEnvironment",
-    "PostgreSQL": "csearch_path pg_control_checkpoint synchronous_standby_names",
+    "PostgreSQL": "csearch_path hot_standby_feedback pg_control_checkpoint synchronous_standby_names",
     "MariaDB": "innodb_snapshot_isolation",
     "advisory locks": "advisory_lock pg_advisory_lock pg_advisory_lock_shared",
     "PgBouncer": "connect_query ignore_startup_parameters",
