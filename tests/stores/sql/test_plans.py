@@ -8,6 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.sql.calls import reads
 from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.rows.outcomes import SETTLE_BATCH_SIZE, SETTLED_KEPT
 from holdfast.stores.sql.rows.sqlite_statistics import TRANSACTIONS_PER_CHECK
@@ -102,6 +103,19 @@ def test_no_statement_scans_a_table_that_was_analyzed_while_small(admin, prepare
         workload.run_all()
         add_rows(admin, range(OTHER_ROWS))
         assert find_expensive_statements(admin, workload) == {}
+
+
+def test_listing_does_not_read_the_released_keys_of_ended_sessions(admin):
+    with open_database(admin) as database:
+        Workload(database)
+        admin.exec_driver_sql(
+            "INSERT INTO holdfast_locks (key, token, session, ended)"
+            " SELECT 'old/' || n, n, 'gone-' || n / 10, 'released' FROM generate_series(1, 20000) AS n"
+        )
+        admin.exec_driver_sql("ANALYZE")
+        statements = count_pages(admin, database.transact, reads.keys_in_use, "", None, 100)
+    (listing,) = (each for each in statements if "UNION" in each.query)
+    assert listing.pages <= PAGES_PER_STATEMENT_MAX
 
 
 @contextmanager

@@ -141,7 +141,9 @@ def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: i
         wanted = [_starts_with(column, prefix)] if prefix else []
         return wanted if after is None else [*wanted, column > after]
 
-    holding = select(locks.c.key).join(sessions, IS_LIVE_HOLD).where(*page_conditions(locks.c.key))
+    # Unlike `IS_LIVE_HOLD`, this lets the planner begin with the few live sessions, and so skip the keys of all others.
+    is_held = (locks.c.session == sessions.c.id) & locks.c.ended.is_(None) & IS_SESSION_ALIVE
+    holding = select(locks.c.key).join(sessions, is_held).where(*page_conditions(locks.c.key))
     if can_share(connection):  # a group's deadline can be later than those of its remaining members
         holding = holding.where(
             ~_starts_with(locks.c.session, groups.ID_PREFIX) | shares.HAS_LIVE_MEMBER
