@@ -376,7 +376,9 @@ class ClientHold(Handover):
 
         Call this after adding `user`. `leave` also changes the users before it counts them, so one of the two sees the other.
         """
-        return any(each is not user for each in list(self.users))
+        # Not `any` with a generator: closing that early could swallow a `KeyboardInterrupt`.
+        others = [each for each in list(self.users) if each is not user]
+        return bool(others)
 
     def leave(self, user: object, error: BaseException | None = None) -> bool:
         """Record that `user`, such as a `with` block, has finished with the lock. Return whether the lock must now be released.
