@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import describe_keys
-from holdfast.runtime.background import find_running_task
 from holdfast.runtime.forks import count_forks
 from holdfast.sessions.handover import END, Handover
 
@@ -400,6 +399,9 @@ class ClientHold(Handover):
         return not users and count_forks() == self._forks
 
     def _is_callers_code(self) -> bool:
+        # Imported here, because `import holdfast` loads this module, and must not load asyncio.
+        from holdfast.runtime.background import find_running_task
+
         running = find_running_task() or threading.current_thread()
         return running is self.caller or running is getattr(self.holder, "thread", None)
 
