@@ -125,10 +125,10 @@ async def _serve(
         log.warning("bootstrap_has_no_effect", node=name, reason=advice)
         bootstrap = False
     log_config_warnings(config)
-    for hidden in await find_loopback_hostnames(config.node(name)):
+    for hidden in await find_loopback_hostnames(config.listening_node(name)):
         why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
         log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
-    address = config.node(name).http
+    address = config.listening_node(name).http
     metrics = Metrics()
     metrics.quota_labels = config.quota_labels
     addresses = AddressBook(config, name)
@@ -264,7 +264,7 @@ async def _start_redis_listener(
     certificate: ReloadingServerTlsContext | None,
 ) -> RedisServer | None:
     """Start the listener for Redis clients if one is configured, or raise `RedisListenError`."""
-    address = config.node(name).redis
+    address = config.listening_node(name).redis
     if address is None:
         return None
     try:
@@ -300,6 +300,7 @@ def build_node(
 ) -> tuple[Node, Engine]:
     """Create a node and its Raft engine from the configuration, without starting them."""
     secret, secondary_secret = _reveal_secrets(config)
+    raft = config.listening_node(name).raft
     highest = config.format_level_max
     levels = FormatLevelRange(highest=highest, held=highest < HIGHEST_LEVEL)
 
@@ -312,6 +313,7 @@ def build_node(
         secret=secret,
         secondary_secret=secondary_secret,
         members=config.raft_addresses,
+        listen=(raft.host, raft.port),
         http={member.name: config.http_url(member) for member in config.nodes},
         epoch=config.epoch,
         data_dir=config.node(name).data_dir,

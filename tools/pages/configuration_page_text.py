@@ -30,9 +30,27 @@ An even number of nodes tolerates no more losses than the odd number below it, a
 | `HOLDFAST_SECONDARY_SECRET_FILE`, `HOLDFAST_SECONDARY_SECRET` | `secondary_secret` and `secondary_secret_file`, in the same way |
 | `HOLDFAST_CONFIG` | `--config` of every command that has it, except `replace-node` |
 | `HOLDFAST_LOG_FORMAT` | `log.format` |
+| `HOLDFAST_LISTEN` | the node's own addresses, [only for listening](#listening-on-another-address) |
 
 With `HOLDFAST_LISTEN_ON_LOOPBACK=1`, a node also opens its HTTP and Redis ports on 127.0.0.1, with the same TLS and access rules.
 Clients have [variables of their own](../operations/security.md#credentials-of-a-client).
+
+## Listening on another address
+
+`nodes` has the addresses that each node announces: those at which clients and the other nodes reach it. By default, a node also
+listens on them. Behind NAT, a floating address or `docker run -p`, its machine does not have these addresses. Then set
+`HOLDFAST_LISTEN` in that node's environment, and restart it:
+
+| value | the node listens on |
+|---|---|
+| `0.0.0.0` | every IPv4 address of the machine, with the announced port numbers. `::` means every IPv6 address |
+| `10.0.0.5` | that address, with the announced port numbers |
+| `http=0.0.0.0:7601,raft=0.0.0.0:7701` | these addresses, for a NAT that also changes the ports. `redis=` names the Redis port |
+| `0.0.0.0,raft=10.0.0.5:7701` | the named address for Raft, and the first host for the other ports |
+
+Only that node knows the value, so `cluster.yml` stays the same everywhere, and the other nodes may run an older release.
+Certificates name the announced host. A node needs [protection](../operations/security.md) unless both its announced and its
+listening addresses are loopback.
 
 ## Empty settings
 

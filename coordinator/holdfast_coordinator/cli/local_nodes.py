@@ -36,16 +36,12 @@ def list_local_nodes(config: ClusterConfig) -> tuple[LocalNode, ...]:
             http_url="{}://{}:{}".format(
                 scheme, *_to_connect_address(node.http.host, node.http.port)
             ),
-            listens=(
-                ("http", node.http.host, node.http.port),
-                ("raft", node.raft.host, node.raft.port),
-                *(() if node.redis is None else (("redis", node.redis.host, node.redis.port),)),
-            ),
+            listens=tuple((kind, each.host, each.port) for kind, each in node.addresses.items()),
             log=node.data_dir.with_name(f"{node.name}.log"),
             redis=None if node.redis is None else str(node.redis),
             has_console=config.console,
         )
-        for node in config.nodes
+        for node in map(config.listen.apply_to, config.nodes)
     )
 
 

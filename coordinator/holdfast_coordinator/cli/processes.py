@@ -146,6 +146,9 @@ def find_port_conflict(nodes: Iterable[LocalNode]) -> str | None:
 
 
 def _probe_listen_error(host: str, port: int) -> str | None:
+    # Imported here, so that `--help` works without the server's dependencies.
+    from holdfast_coordinator.config.listening import explain_listen_error
+
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
@@ -158,7 +161,7 @@ def _probe_listen_error(host: str, port: int) -> str | None:
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             return "the port is in use (is this cluster, or another one, running already?)"
-        return error.strerror or str(error)
+        return explain_listen_error(error)
     return None
 
 

@@ -5,8 +5,8 @@ repr, error or log line shows a secret. All nodes must have the same `cluster` a
 also the same `limits` and `quotas`. The environment is passed in as a parameter.
 
 `file` parses the YAML and `values` normalizes single values. `nodes`, `bounds`, `secrets`, `quotas`, `http_settings` and
-`exposure` validate the sections, and `empty_settings` rejects settings that are present but empty. `concerns` finds valid settings
-that deserve a warning. `types` defines the result.
+`exposure` validate the sections, and `empty_settings` rejects settings that are present but empty. `listening` reads where this
+machine listens. `concerns` finds valid settings that deserve a warning. `types` defines the result.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from holdfast_coordinator.config import quotas as config_quotas
 from holdfast_coordinator.config.exposure import INSECURE as INSECURE
 from holdfast_coordinator.config.file import NodeSection, QuotaSection, RaftTlsSection
 from holdfast_coordinator.config.http_settings import HttpTls, HttpTlsSection
+from holdfast_coordinator.config.listening import read_listen_setting
 from holdfast_coordinator.config.nodes import parse_address
 from holdfast_coordinator.config.secrets import ENV_SECRET as ENV_SECRET
 from holdfast_coordinator.config.secrets import ENV_SECRET_FILE as ENV_SECRET_FILE
@@ -112,7 +113,8 @@ class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 def load(path: Path, environ: Mapping[str, str]) -> ClusterConfig:
     """Read and validate the configuration file at `path`.
 
-    `HOLDFAST_SECRET` or `HOLDFAST_SECRET_FILE` in `environ` overrides the secret in the file.
+    `HOLDFAST_SECRET` or `HOLDFAST_SECRET_FILE` in `environ` overrides the secret in the file. `HOLDFAST_LISTEN` says where
+    a node on this machine listens.
 
     Raises:
         ConfigError: The file, or a file that it names, is unreadable or invalid. No other error is raised.
@@ -144,13 +146,15 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
     warnings += [*primary.warnings, *secondary.warnings]
     access_rules = _validate_access(path, raw)
     insecure = exposure.parse_insecure_setting(path, raw.insecure)
+    listen = read_listen_setting(path, environ)
+    announced_and_listening = (*nodes, *map(listen.apply_to, nodes))
     if not insecure:
         exposure.require_loopback_or_auth(
-            path, nodes, secret=secret is not None, access=access_rules is not None
+            path, nodes, listen, secret=secret is not None, access=access_rules is not None
         )
     warnings += config_nodes.topology_warnings(nodes)
     warnings += exposure.security_warnings(
-        nodes,
+        announced_and_listening,
         insecure=insecure,
         tls=raw.http_tls is not None,
         access=access_rules is not None,
@@ -183,7 +187,8 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
         console=raw.console,
         redis_databases=raw.redis_databases,
         history=bounds.validate_history(path, raw.history),
-        concerns=_find_concerns(text, raw, nodes, (primary, secondary)),
+        concerns=_find_concerns(text, raw, announced_and_listening, (primary, secondary)),
+        listen=listen,
     )
     # Last, because the checks above explain the empty values that they refuse more precisely.
     empty_settings.reject_empty_settings(path, document, _list_unused(primary, secondary))

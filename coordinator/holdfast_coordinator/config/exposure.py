@@ -1,20 +1,22 @@
-"""Security checks for nodes that listen on non-loopback addresses.
+"""Security checks for nodes that other machines can reach.
 
-Such a node needs a cluster secret and an `access` section, unless the operator sets `insecure`.
+A node can be reached if it announces an address that is not loopback, or listens on one. It then needs a cluster secret and an
+`access` section, unless the operator sets `insecure`.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from holdfast_coordinator.config.listening import SETTING_NAME
 from holdfast_coordinator.config.secrets import ENV_SECRET, ENV_SECRET_FILE
 from holdfast_coordinator.config.types import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from holdfast_coordinator.config.types import NodeConfig
+    from holdfast_coordinator.config.types import Address, ListenSetting, NodeConfig
 
 INSECURE: Final = "whoever reaches these addresses may do everything"
 """The exact phrase that the `insecure` setting requires, so that it cannot be enabled by accident."""
@@ -30,25 +32,35 @@ def parse_insecure_setting(path: Path, phrase: str | None) -> bool:
 
 
 def require_loopback_or_auth(
-    path: Path, nodes: tuple[NodeConfig, ...], *, secret: bool, access: bool
+    path: Path, nodes: tuple[NodeConfig, ...], listen: ListenSetting, *, secret: bool, access: bool
 ) -> None:
     """Raise `ConfigError` if a non-loopback address is not protected by a secret and access rules."""
     alternative = f'or, to run unprotected, write insecure: "{INSECURE}"'
+    for where, kind, address in _list_addresses(nodes, listen):
+        if address.is_loopback:
+            continue
+        reachable = f"{str(address)!r} can be reached from other machines"
+        if not secret:
+            detail = (
+                f"{reachable}, so the cluster needs a secret: set secret_file (or secret) in this file, or "
+                f"{ENV_SECRET_FILE} (or {ENV_SECRET}) in the environment; {alternative}"
+            )
+            raise ConfigError(path, where, detail)
+        if kind != "raft" and not access:
+            detail = f"{reachable}, so list the allowed clients under access; {alternative}"
+            raise ConfigError(path, where, detail)
+
+
+def _list_addresses(
+    nodes: tuple[NodeConfig, ...], listen: ListenSetting
+) -> Iterator[tuple[str, str, Address]]:
+    """Yield the setting, the kind and the value of each announced address, and then of each listening address."""
     for number, node in enumerate(nodes):
-        for kind, address in (("http", node.http), ("raft", node.raft), ("redis", node.redis)):
-            if address is None:
-                continue
-            where = f"$.nodes[{number}].{kind}"
-            reachable = f"{str(address)!r} can be reached from other machines"
-            if not address.is_loopback and not secret:
-                detail = (
-                    f"{reachable}, so the cluster needs a secret: set secret_file (or secret) in this file, or "
-                    f"{ENV_SECRET_FILE} (or {ENV_SECRET}) in the environment; {alternative}"
-                )
-                raise ConfigError(path, where, detail)
-            if kind != "raft" and not address.is_loopback and not access:
-                detail = f"{reachable}, so list the allowed clients under access; {alternative}"
-                raise ConfigError(path, where, detail)
+        for kind, address in node.addresses.items():
+            yield f"$.nodes[{number}].{kind}", kind, address
+    for node in nodes:
+        for kind, address in listen.apply_to(node).addresses.items():
+            yield SETTING_NAME, kind, address
 
 
 def security_warnings(

@@ -31,6 +31,11 @@ _HOSTNAME = re.compile(
 )
 
 
+def is_valid_host(host: str) -> bool:
+    """Return whether `host` is an IP address without brackets, or a host name."""
+    return parse_ip_or_none(host) is not None or _HOSTNAME.fullmatch(host) is not None
+
+
 def parse_address(text: str) -> Address:
     """Parse `host:port` or `[IPv6]:port`, or raise `ValueError`."""
     host, colon, port_text = text.rpartition(":")
@@ -42,7 +47,7 @@ def parse_address(text: str) -> Address:
     ip = parse_ip_or_none(host)
     if bracketed != (":" in host) or (bracketed and ip is None):
         raise ValueError("is not host:port (an IPv6 address must be in brackets: [::1]:7601)")
-    if ip is None and not _HOSTNAME.fullmatch(host):
+    if not is_valid_host(host):
         raise ValueError("has no valid host name")
     if not port_text.isascii() or not port_text.isdigit():
         raise ValueError("has no port number")

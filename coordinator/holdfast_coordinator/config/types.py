@@ -8,7 +8,7 @@ from __future__ import annotations
 import difflib
 import ipaddress
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
@@ -153,7 +153,7 @@ class TenantRateLimit:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """The host and port on which a node listens."""
+    """The host and port at which a node is reached, or on which it listens."""
 
     host: str
     port: int
@@ -186,6 +186,35 @@ class NodeConfig:
     data_dir: Path
     redis: Address | None = None
     """The address for Redis clients, or None if the Redis port is disabled."""
+
+    @property
+    def addresses(self) -> dict[str, Address]:
+        """The address of each port that is enabled, keyed by the name of its setting."""
+        redis = {} if self.redis is None else {"redis": self.redis}
+        return {"http": self.http, "raft": self.raft, **redis}
+
+
+@dataclass(frozen=True, slots=True)
+class ListenSetting:
+    """Where a node on this machine listens instead of on the addresses that it announces."""
+
+    host: str | None = None
+    """The host of each port that has no address below. Such a port keeps its announced number."""
+    http: Address | None = None
+    raft: Address | None = None
+    redis: Address | None = None
+
+    def apply_to(self, node: NodeConfig) -> NodeConfig:
+        """Return `node` with the addresses on which it listens."""
+        return replace(
+            node,
+            http=self._choose(self.http, node.http),
+            raft=self._choose(self.raft, node.raft),
+            redis=None if node.redis is None else self._choose(self.redis, node.redis),
+        )
+
+    def _choose(self, given: Address | None, announced: Address) -> Address:
+        return given or Address(self.host or announced.host, announced.port)
 
 
 class RaftTiming(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -295,6 +324,8 @@ class ClusterConfig:
     """The valid but unsafe or ineffective settings. Unlike `warnings`, these are also reported by `holdfast doctor`."""
     needs_restart: tuple[str, ...] = ()
     """The settings that the last reload found changed in the file, but that take effect only after a restart."""
+    listen: ListenSetting = ListenSetting()
+    """This machine's `HOLDFAST_LISTEN`. Unlike `nodes`, it is never sent to a peer or a client."""
 
     def list_warnings(self) -> list[str]:
         """Return all warning messages: `warnings`, followed by each item of `concerns` with its file, line and setting."""
@@ -323,6 +354,10 @@ class ClusterConfig:
         raise ConfigError(
             self.file, "$.nodes", f"there is no node {name!r}{hint}; the nodes are {known}"
         )
+
+    def listening_node(self, name: str) -> NodeConfig:
+        """Return the node `name` with the addresses on which it listens when it runs on this machine."""
+        return self.listen.apply_to(self.node(name))
 
     def check_certificates(self, node: str) -> list[str]:
         """Verify the local TLS files of `node` and return warnings, or raise `ConfigError`."""

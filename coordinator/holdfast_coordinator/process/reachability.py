@@ -21,8 +21,8 @@ async def find_loopback_hostnames(node: NodeConfig) -> list[Address]:
     """
     return [
         address
-        for address in (node.http, node.raft, node.redis)
-        if address is not None and not address.is_loopback and await _resolves_to_loopback(address)
+        for address in node.addresses.values()
+        if not address.is_loopback and await _resolves_to_loopback(address)
     ]
 
 

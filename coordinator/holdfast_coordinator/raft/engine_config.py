@@ -42,6 +42,7 @@ class EngineConfig:
             start.
         http: The client URL of each node.
         epoch: The revision number of cluster.yml.
+        listen: Host and port on which this node listens for peers, or None for its address in `members`.
     """
 
     node: str
@@ -61,6 +62,7 @@ class EngineConfig:
     http: Mapping[str, str] = field(default_factory=dict)
     epoch: int = 0
     secondary_secret: bytes | None = None
+    listen: tuple[str, int] | None = None
 
     @property
     def configured_members(self) -> tuple[Member, ...]:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.config.certificates import CertificateError, PeerCertificates
+from holdfast_coordinator.config.listening import explain_listen_error
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION
 from holdfast_coordinator.raft.engine_config import EngineConfig
@@ -302,12 +303,10 @@ class EngineResources:
         )
 
     async def _start_listening(self, network: PeerNetwork) -> None:
+        host, port = self.config.listen or self.config.members[self.config.node]
         try:
-            await network.start()
+            await network.start((host, port))
         except OSError as error:
-            node = self.config.node
-            host, port = self.config.members[node]
             raise EngineFailure(
-                f"node {node} cannot listen on {host}:{port} ({error.strerror or error}); "
-                "stop the program that uses it, or change the address in the configuration"
+                f"node {self.config.node} cannot listen on {host}:{port} ({explain_listen_error(error)})"
             ) from error

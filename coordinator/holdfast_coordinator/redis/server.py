@@ -12,6 +12,7 @@ from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import RenewSession
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.table.table import remaining_lease_ms
+from holdfast_coordinator.config.listening import explain_listen_error
 from holdfast_coordinator.http.server import connections
 from holdfast_coordinator.redis.connection import CommandDispatcher
 from holdfast_coordinator.redis.databases import DatabaseMode
@@ -134,7 +135,7 @@ async def start_redis(
         await server.open(http, host, port, certificate)
     except OSError as error:
         await server.close()
-        reason = error.strerror or str(error)
+        reason = explain_listen_error(error)
         raise RedisListenError(
             f"cannot listen for Redis clients on {host}:{port}: {reason}"
         ) from error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -20,7 +21,9 @@ from holdfast_coordinator.cli.config_loading import (
     print_warnings,
     resolve_config_path,
 )
-from holdfast_coordinator.cli.local_nodes import list_local_nodes
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.config import NodeConfig
 
 
 @click.group(short_help="Create or validate a cluster configuration.")
@@ -81,13 +84,12 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
       2  the file is invalid or missing
     """
     from holdfast_coordinator.cli import placeholder_check
-    from holdfast_coordinator.config import Address
 
     path = resolve_config_path(file or config_path)
     loaded = load_config(path)
     placeholder_check.refuse_for_new_cluster(loaded)
     warnings = [*loaded.list_warnings(), *loaded.check_local_certificates()]
-    nodes = list_local_nodes(loaded)
+    nodes = loaded.nodes
     print_warnings(warnings)
     if as_json:
         names = [node.name for node in nodes]
@@ -99,5 +101,10 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
     tolerance = f"survives the loss of {spare}" if spare else "not available when a node is lost"
     click.echo(f"{path} is good: cluster {loaded.cluster} with {count}, {tolerance}")
     for node in nodes:
-        addresses = ", ".join(f"{what} {Address(host, port)}" for what, host, port in node.listens)
-        click.echo(f"  {node.name}: {addresses}")
+        click.echo(f"  {node.name}: {_format_addresses(node)}")
+        if (listening := loaded.listening_node(node.name)) != node:
+            click.echo(f"    on this machine, it would listen on {_format_addresses(listening)}")
+
+
+def _format_addresses(node: NodeConfig) -> str:
+    return ", ".join(f"{kind} {address}" for kind, address in node.addresses.items())

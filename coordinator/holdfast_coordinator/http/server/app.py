@@ -21,6 +21,7 @@ from holdfast.runtime.session_ids import new_session_id
 from holdfast.wire import Code
 from holdfast_coordinator.access import AccessRules
 from holdfast_coordinator.config import HistorySettings, HttpLimits, TenantRateLimit
+from holdfast_coordinator.config.listening import explain_listen_error
 from holdfast_coordinator.console import ConsoleHandlers
 from holdfast_coordinator.http.auth.audit import AuditLog
 from holdfast_coordinator.http.auth.authentication import create_auth_middleware
@@ -424,7 +425,7 @@ async def start_http(
         await listener.open(host, port, LISTEN_BACKLOG)
     except OSError as error:
         await runner.cleanup()
-        reason = error.strerror or str(error)
+        reason = explain_listen_error(error)
         raise HttpListenError(f"cannot listen for HTTP on {host}:{port}: {reason}") from error
     return HttpServer(
         runner,

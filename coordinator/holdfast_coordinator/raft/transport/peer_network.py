@@ -119,9 +119,12 @@ class PeerNetwork:
         """The names of the currently connected peers."""
         return frozenset(self._connections)
 
-    async def start(self) -> None:
-        """Start listening and dialing peers, raising `OSError` if the address cannot be bound."""
-        host, port = self.config.members[self.config.node]
+    async def start(self, listen: tuple[str, int] | None = None) -> None:
+        """Start listening and dialing peers, raising `OSError` if the address cannot be bound.
+
+        The network listens on `listen`, or else on the address at which its peers dial it.
+        """
+        host, port = listen or self.config.members[self.config.node]
         self._server = await asyncio.get_running_loop().create_server(
             lambda: PeerConnection(self, None), host, port, reuse_address=True
         )
