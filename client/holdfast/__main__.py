@@ -34,9 +34,9 @@ def main() -> None:
     atexit.register(gc.freeze)
     gc.set_threshold(GC_THRESHOLD)
     try:
-        from holdfast.runtime.system_journal import mark_uncaught_exceptions
+        from holdfast.runtime.system_journal import mark_diagnostics
 
-        mark_uncaught_exceptions()
+        mark_diagnostics()
         from holdfast.cli.app import command
 
         command(prog_name="holdfast")

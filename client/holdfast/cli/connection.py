@@ -13,7 +13,7 @@ import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.errors import Result, run_coroutine_or_exit
 from holdfast.cli.options import CommandFunction
-from holdfast.cli.output import fail, print_notice
+from holdfast.cli.output import fail, print_warning
 from holdfast.connection.credentials import (
     ENV_BEARER,
     ENV_BEARER_FILE,
@@ -173,9 +173,9 @@ def require_existing_store(endpoints: str) -> None:
 def announce_new_store(endpoints: str) -> None:
     """Print a notice if `endpoints` names a SQL store that is about to be created, because the address may be mistyped."""
     if (file := find_store_file(endpoints)) is not None and not file.exists():
-        print_notice(f"there is no file {file} yet; creating a new store")
+        print_warning(f"there is no file {file} yet; creating a new store")
     elif (store := probe_store(endpoints)) and not store.found:
-        print_notice(f"there is no store in {mask_passwords(endpoints)} yet; creating a new one")
+        print_warning(f"there is no store in {mask_passwords(endpoints)} yet; creating a new one")
 
 
 def probe_store(endpoints: str) -> Presence | None:

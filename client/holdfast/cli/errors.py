@@ -14,7 +14,7 @@ import click
 
 import holdfast
 from holdfast.cli import exit_codes
-from holdfast.cli.output import fail, print_notice, write_stderr
+from holdfast.cli.output import fail, print_error, write_stderr
 from holdfast.health import denials
 from holdfast.runtime.extras import SERVER_PYTHON_MAX, install_command
 from holdfast.runtime.system_journal import is_journal
@@ -34,11 +34,11 @@ def print_error_and_get_exit_code(error: holdfast.HoldfastError) -> int:
     """Print a Holdfast error and return the matching process exit code."""
     denial = denials.classify_denial(error)
     if denial is denials.UNAUTHENTICATED:
-        print_notice(str(denial), logging.ERROR)
+        print_error(str(denial))
     else:
-        print_notice(str(error) or type(error).__name__, logging.ERROR)
+        print_error(str(error) or type(error).__name__)
     if denial is denials.TLS_FAILED and isinstance(error, holdfast.Unreachable):
-        print_notice(str(denial), logging.ERROR)
+        print_error(str(denial))
         return exit_codes.FAILED
     if isinstance(error, holdfast.BadRequest):
         return exit_codes.USAGE

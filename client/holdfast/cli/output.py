@@ -61,6 +61,11 @@ def print_warning(message: str) -> None:
     print_notice(message, logging.WARNING)
 
 
+def print_error(message: str) -> None:
+    """Print a notice of a failure, which is an error in systemd's journal."""
+    print_notice(message, logging.ERROR)
+
+
 def write_stderr(text: str, level: int) -> None:
     """Write a line to standard error, ignoring a closed terminal or pipe.
 

@@ -35,6 +35,30 @@ from holdfast.cli import app
 app.command = None
 main()
 """
+NOISY_COMMAND = """
+import logging, sys, threading, warnings
+from holdfast.__main__ import main
+from holdfast.cli import app
+from holdfast.runtime.logs import log
+
+class Leak:
+    def __del__(self):
+        int("in a finalizer")
+
+def command(prog_name):
+    log.info("a routine")
+    log.warning("a concern\\n<0>a second line", exc_info=ValueError("its cause"))
+    logging.getLogger("asyncio").error("a failure of a library")
+    warnings.warn("a misuse")
+    for target in (lambda: int("in a thread"), sys.exit):
+        thread = threading.Thread(target=target)
+        thread.start()
+        thread.join()
+    Leak()
+
+app.command = command
+main()
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -93,6 +117,18 @@ def test_failure_of_a_command_differs_in_the_journal_only_by_its_priority(argume
     code, output = run_python(*arguments)
     assert find_prefixes(output) == {"<3>"}
     assert (code, re.sub("(?m)^<3>", "", output)) == run_python(*arguments, is_journal=False)
+
+
+def test_warnings_and_errors_within_a_command_differ_in_the_journal_only_by_their_priority():
+    _, output = run_python("-c", NOISY_COMMAND)
+    assert find_prefixes(output) == {"<3>", "<4>"}
+    for text in ("a concern", "a second line", "its cause", "a misuse"):
+        assert find_prefixes(output, text) == {"<4>"}
+    for text in ("a failure of a library", "in a thread", "in a finalizer"):
+        assert find_prefixes(output, text) == {"<3>"}
+    _, plain = run_python("-c", NOISY_COMMAND, is_journal=False)
+    heading = "Exception ignored"  # it has an address, and its wording depends on Python's version
+    assert re.sub("(?m)^<[34]>", "", output).split(heading)[0] == plain.split(heading)[0]
 
 
 def test_output_of_a_program_under_a_lock_is_unchanged():

@@ -17,7 +17,14 @@ from holdfast.cli.closed_keys.batch_resolution import Batch, Item, Status
 from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
 from holdfast.cli.connection import call_client_or_exit
 from holdfast.cli.formatting import describe_state, format_count, format_result
-from holdfast.cli.output import fail, has_terminal, print_json, print_notice
+from holdfast.cli.output import (
+    fail,
+    has_terminal,
+    print_error,
+    print_json,
+    print_notice,
+    print_warning,
+)
 from holdfast.cli.streams import open_input
 from holdfast.payments.description import describe_payment
 from holdfast.reading.escaping import escape_unprintable
@@ -95,11 +102,11 @@ def _read_or_exit(request: FileRequest) -> decisions.DecisionList:
     except (NotText, UnreadableTable) as error:
         fail(f"{request.file} {error}", exit_codes.USAGE)
     for warning in found.warnings:
-        print_notice(warning)
+        print_warning(warning)
     if found.problems:
         _exit_with_problems(request.file, found.problems)
     if not found.decisions:
-        print_notice(
+        print_warning(
             "no row has a decision; write done, declined, reopen or reopen-new-key in that column"
         )
     return found
@@ -107,7 +114,7 @@ def _read_or_exit(request: FileRequest) -> decisions.DecisionList:
 
 def _exit_with_problems(file: Path, problems: Sequence[str]) -> NoReturn:
     for problem in problems[:PROBLEMS_SHOWN_MAX]:
-        print_notice(problem)
+        print_error(problem)
     shown = (
         f" (the first {PROBLEMS_SHOWN_MAX} are shown)" if len(problems) > PROBLEMS_SHOWN_MAX else ""
     )
@@ -124,7 +131,7 @@ def _apply_or_exit(request: FileRequest, report: _Report) -> None:
             call_client_or_exit(request.endpoints, batch.apply)
     except (click.exceptions.Exit, KeyboardInterrupt):
         report.finish("incomplete", has_run=True)
-        print_notice("the run was interrupted; it is safe to run the command again")
+        print_warning("the run was interrupted; it is safe to run the command again")
         raise
     left = [
         each for each in report.items if each.status not in (Status.APPLIED, Status.ALREADY_APPLIED)

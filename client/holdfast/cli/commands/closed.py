@@ -27,7 +27,7 @@ from holdfast.cli.closed_keys.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import describe_state, format_count, format_time, is_import_event
 from holdfast.cli.options import after_option, json_option
-from holdfast.cli.output import Progress, print_notice
+from holdfast.cli.output import Progress, print_error, print_notice
 from holdfast.protocol.decoding import RawItems, decode_response
 from holdfast.results.records import to_unix_ms
 
@@ -210,7 +210,7 @@ class _Listing:
         if self.states:
             self._writer.break_off()
             listed = format_count(self.states.total(), "key")
-            print_notice(f"the list is INCOMPLETE: it broke off after {listed}; list them again")
+            print_error(f"the list is INCOMPLETE: it broke off after {listed}; list them again")
 
     async def _read_page(
         self, client: holdfast.AsyncClient, after: str | None, room: int | None

@@ -23,6 +23,7 @@ from holdfast.cli.output import (
     print_line,
     print_notice,
     print_verified,
+    print_warning,
 )
 from holdfast.cli.streams import divert_report, spool_input, stage_output
 from holdfast.reading.small_files import open_text_file
@@ -100,7 +101,7 @@ async def _print_history(
             count, after = count + len(page.records), page.next
             gaps |= dict.fromkeys(page.gaps)
         for gap in gaps:
-            print_notice(f"{gap}; events of this key may be missing, which another node may have")
+            print_warning(f"{gap}; events of this key may be missing, which another node may have")
         if count > 0 and as_json:
             return
         page = await client.history_page(key, since=since, until=until, limit=1)
@@ -223,7 +224,7 @@ def _print_verification(file: Path, found: Verified, as_json: bool) -> None:
         print_line(f"{file} has a gap; its records are intact")
         print_fields(fields)
     if found.gaps:
-        print_notice(f"{Incomplete(found)}; another node may have them")
+        print_warning(f"{Incomplete(found)}; another node may have them")
     if found.uncovered and not as_json:
         print_notice(
             f"the last {found.uncovered} records cannot be verified: no hash covers them yet"

@@ -24,7 +24,15 @@ from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import print_error_and_get_exit_code
 from holdfast.cli.formatting import format_count, format_time
 from holdfast.cli.options import json_option, operator_option, prefix_option
-from holdfast.cli.output import Progress, fail, print_json, print_line, print_notice, print_warning
+from holdfast.cli.output import (
+    Progress,
+    fail,
+    print_error,
+    print_json,
+    print_line,
+    print_notice,
+    print_warning,
+)
 from holdfast.cli.records import periods
 from holdfast.cli.records.record_file import (
     FORMAT,
@@ -193,12 +201,12 @@ def import_records(
         try:
             _import_stream(pool, stream, operator, endpoints, report)
         except InvalidExport as error:
-            print_notice(f"{name}: {error}")
+            print_error(f"{name}: {error}")
             code = exit_codes.USAGE if report.floor is None else exit_codes.FAILED
         except holdfast.HoldfastError as error:
             code = print_error_and_get_exit_code(error)
             if isinstance(error, holdfast.LimitReached) and error.retry_after is None:
-                print_notice("raise that limit; on a cluster, see `holdfast limits`")
+                print_error("raise that limit; on a cluster, see `holdfast limits`")
         except KeyboardInterrupt:
             code = 128 + signal.SIGINT
         else:
@@ -207,7 +215,7 @@ def import_records(
     if report.floor is not None:
         report.print_summary(mask_passwords(endpoints))
     elif code == exit_codes.USAGE:
-        print_notice("nothing was imported")
+        print_error("nothing was imported")
     raise click.exceptions.Exit(code)
 
 
@@ -293,12 +301,12 @@ class _ImportReport:
                 print_line(line)
         if conflicts:
             is_cut = conflicts > CONFLICTS_SHOWN_MAX and not self.lists_all_conflicts
-            print_notice(
+            print_warning(
                 f"{format_count(conflicts, 'conflict')}: those keys were left as they are; compare them with `holdfast show KEY`"
                 + (". To list them all, repeat the import with --all-conflicts" if is_cut else "")
             )
         if not self.is_complete:
-            print_notice("the import is incomplete; repeat it before workers use this store")
+            print_error("the import is incomplete; repeat it before workers use this store")
         elif not count:
             print_warning("warning: the export has no records; check its --endpoints and --prefix")
 

@@ -302,12 +302,12 @@ def _warn_of_stored_result(result: str, seen: holdfast.Closure | None) -> None:
     should_await_booking = seen is not None and seen.doubt is not None and seen.doubt.has_empty_note
     is_payment = seen is not None and describe_payment(seen) is not None
     if should_await_booking:
-        print_notice(
+        print_warning(
             "the payment is not waiting for `book`: a worker has either just booked it, or had just recorded an outcome that is "
             "now discarded; check your books"
         )
     elif not is_payment and not decisions.is_json(result):
-        print_notice(
+        print_warning(
             "the result is not JSON: a `once` function can read it only if it returns str; "
             "to correct it, resolve the key again with its new token from `holdfast show`"
         )
@@ -333,7 +333,7 @@ async def _is_unbooked(client: holdfast.AsyncClient, key: str, result: str) -> b
     try:
         return awaits_booking((await client.read_lock(key)).closed, result)
     except holdfast.HoldfastError as error:  # the key is resolved, so the command must not fail
-        print_notice(f"the key could not be read again: {error}")
+        print_warning(f"the key could not be read again: {error}")
         return False
 
 

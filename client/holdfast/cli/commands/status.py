@@ -13,7 +13,14 @@ from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import ENDPOINTS_DEFAULT, call_client_or_exit, endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.options import json_option
-from holdfast.cli.output import create_console, create_table, print_json, print_line, print_notice
+from holdfast.cli.output import (
+    create_console,
+    create_table,
+    print_error,
+    print_json,
+    print_line,
+    print_warning,
+)
 from holdfast.health import denials, doubts
 from holdfast.health.availability import EMPTY_NODES_ADVICE
 from holdfast.health.cluster_poll import collect_reports
@@ -61,12 +68,12 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         _print_status(views, best)
         _print_doubts(unsettled)
     if (denial := denials.find_denial(views)) is not None:
-        print_notice(str(denial))
+        print_warning(str(denial))
     if best is None and any(_is_refusal(url, view) for url, view in views.items()):
         raise click.exceptions.Exit(exit_codes.FAILED)
     if best is None or best.leader is None:
         to_do = "; `holdfast up` starts a cluster" if endpoints == ENDPOINTS_DEFAULT else ""
-        print_notice(
+        print_error(
             f"no node responded{to_do}"
             if best is None
             else "no leader: the reachable nodes have not elected one"
@@ -74,7 +81,7 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         if best is not None and best.term == 0:
             others = {node.name for node in best.nodes} - {it.node for it in responses.values()}
             advice = f"start or ask {', '.join(sorted(others))}, which may have the data"
-            print_notice(
+            print_error(
                 f"they wait with empty data directories; {advice if others else EMPTY_NODES_ADVICE}"
             )
         raise click.exceptions.Exit(exit_codes.UNREACHABLE)
@@ -148,4 +155,4 @@ def _print_status(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> None
     create_console().print(table)
     for url, view in views.items():
         if isinstance(view, holdfast.HoldfastError):
-            print_notice(str(view) if url in str(view) else f"{url}: {view}")
+            print_warning(str(view) if url in str(view) else f"{url}: {view}")

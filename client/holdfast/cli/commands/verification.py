@@ -15,7 +15,7 @@ from holdfast.cli.connection import (
     endpoints_option,
 )
 from holdfast.cli.options import json_option, operator_option, prefix_option, reason_option
-from holdfast.cli.output import print_json, print_line, print_notice
+from holdfast.cli.output import print_json, print_line, print_notice, print_warning
 from holdfast.cli.records import periods
 from holdfast.wire import CLUSTER_REPLACED_DETAIL
 
@@ -148,7 +148,7 @@ def _change_and_print(
         try:
             return await client.verification_periods()
         except holdfast.HoldfastError as error:
-            print_notice(f"the change was made, but the periods could not be listed: {error}")
+            print_warning(f"the change was made, but the periods could not be listed: {error}")
             return None
 
     found = call_client_or_exit(endpoints, change_and_list)

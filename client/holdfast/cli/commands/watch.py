@@ -17,7 +17,7 @@ from holdfast.cli.connection import connect, endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.formatting import format_history_event
 from holdfast.cli.options import json_option
-from holdfast.cli.output import print_json, print_line, print_notice
+from holdfast.cli.output import print_json, print_line, print_notice, print_warning
 
 
 @click.command(short_help="Stream lock events as they happen.")
@@ -105,7 +105,7 @@ async def _print_events(
         print_notice(f"watching for events after revision {events.revision}")
         async for event in events:
             if isinstance(event, holdfast.Restarted):
-                print_notice(f"events were dropped; resuming from revision {event.revision}")
+                print_warning(f"events were dropped; resuming from revision {event.revision}")
                 if as_json:
                     print_json({"kind": "restarted", "revision": event.revision})
             elif as_json:
