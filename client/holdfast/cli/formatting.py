@@ -5,13 +5,18 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 import holdfast
 from holdfast import wire
 from holdfast.payments.description import describe_payment, describe_result, summarize_payment
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.views import LockState
+from holdfast.runtime.durations import format_duration
+
+PRECISE_SECONDS_MAX: Final = 120
 
 
 def format_owner(owner: str | None, session_ref: str | None, context: str | None = None) -> str:
@@ -26,6 +31,21 @@ def format_mode(mode: str, limit: int | None) -> str:
     if limit is not None:
         return f"as one of {limit} "
     return "" if mode == "exclusive" else f"{mode} "
+
+
+def count_holders(lock: holdfast.LockInfo) -> int:
+    """Return the number of a key's holders, including those that the store has left out of a long list."""
+    return decode_response(lock.raw, LockState).holder_count or len(lock.holders)
+
+
+def describe_holders(lock: holdfast.LockInfo) -> str | None:
+    """Say how many hold a semaphore or a shared lock, or return None for a free key or an exclusive lock."""
+    if not lock.holders:
+        return None
+    first, count = lock.holders[0], count_holders(lock)
+    if first.limit is not None:
+        return f"{format_count(count, 'holder')}, limit {first.limit:,}"
+    return None if first.mode == "exclusive" else f"{format_count(count, 'holder')}, shared"
 
 
 def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
@@ -188,6 +208,11 @@ def format_previous_hold(previous: holdfast.Previous) -> str:
 def format_time(moment: datetime) -> str:
     """Format a time in ISO 8601, to the second, as `--since` and `--until` accept it."""
     return moment.isoformat(timespec="seconds")
+
+
+def format_time_left(seconds: float) -> str:
+    """Format the rest of a lease or a retention: to a tenth of a second if it is short, and otherwise in a larger unit."""
+    return f"{seconds:.1f} s" if seconds < PRECISE_SECONDS_MAX else format_duration(seconds)
 
 
 def format_holder(owner: str | None, context: str | None) -> str:

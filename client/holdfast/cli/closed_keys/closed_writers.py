@@ -6,7 +6,7 @@ Invariant: if the listing fails partway, standard output alone shows that the li
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -17,6 +17,7 @@ from holdfast.cli import exit_codes, formatting
 from holdfast.cli.closed_keys import closed_csv
 from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
 from holdfast.cli.errors import explain_missing_extras
+from holdfast.cli.layout import INDENT, KeyTable, measure_text, shorten_text, wrap_line
 from holdfast.cli.output import fail, format_json
 from holdfast.cli.streams import stage_output
 from holdfast.payments.description import describe_payment, summarize_payment
@@ -28,6 +29,8 @@ PADDED_WIDTH_MAX: Final = 60
 _FIXED_TITLES: Final = ("KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT")
 _DETAIL_TITLES: Final = ("HOLDER", "SINCE", "ERROR", "LATER ATTEMPTS", "ARGUMENTS")
 _PAYMENT_TITLES: Final = ("BOOKED", "NEXT STEP")
+_TERMINAL_TITLES: Final = ("KEY", "BY", "TOKEN", "LEFT", "RESULT")
+_TERMINAL_DETAIL_TITLES: Final = ("ENDED", *_DETAIL_TITLES, *_PAYMENT_TITLES)
 
 
 class ListedKey(NamedTuple):
@@ -51,7 +54,7 @@ class ListWriter(Protocol):
 
 
 class TableWriter:
-    """Prints the output of `holdfast closed` as a table. The header is printed again whenever a page adds a column."""
+    """Prints `holdfast closed` for a file or a pipe, with one line for each key. A page that adds a column repeats the header."""
 
     def __init__(self, *, has_done_times: bool) -> None:
         self._has_done_times = has_done_times
@@ -59,9 +62,7 @@ class TableWriter:
 
     def write(self, rows: Sequence[ListedKey]) -> None:
         """Print one page of listed keys."""
-        from rich.cells import cell_len
-
-        table = [self._build_cells(each.closed) for each in rows]
+        table = [_build_cells(each.closed, has_done_times=self._has_done_times) for each in rows]
         used = {*self._widths, *_FIXED_TITLES, *(title for cells in table for title in cells)}
         titles = [
             each for each in (*_FIXED_TITLES, *_DETAIL_TITLES, *_PAYMENT_TITLES) if each in used
@@ -69,11 +70,11 @@ class TableWriter:
         if len(titles) > len(self._widths):
             table.insert(0, {title: title for title in titles})
         for title in titles:
-            widest = max((cell_len(cells.get(title, "-")) for cells in table), default=0)
+            widest = max((measure_text(cells.get(title, "-")) for cells in table), default=0)
             self._widths[title] = min(max(widest, self._widths.get(title, 0)), PADDED_WIDTH_MAX)
         for cells in table:
             texts = ((cells.get(title, "-"), self._widths[title]) for title in titles)
-            padded = (text + " " * (width - cell_len(text)) for text, width in texts)
+            padded = (text + " " * (width - measure_text(text)) for text, width in texts)
             click.echo("  ".join(padded).rstrip())
 
     def finish(self, total: int, following: str | None) -> None:
@@ -84,31 +85,88 @@ class TableWriter:
         """Print a last line that marks the list as incomplete."""
         click.echo(closed_csv.INCOMPLETE)
 
-    def _build_cells(self, closed: holdfast.Closure) -> dict[str, str]:
-        doubt = closed.doubt
-        cells = {
-            "KEY": closed.key,
-            "BY": formatting.describe_state(closed),
-            "TOKEN": str(closed.token),
-            "ENDED": formatting.describe_ending(closed),
-            "LEFT": "until resolved" if closed.remaining is None else f"{closed.remaining:.1f} s",
-            "RESULT": closed.result if closed.error is None else None,
-            "ERROR": closed.error,
-            "ARGUMENTS": None if doubt is None else doubt.arguments,
-        }
-        if (payment := describe_payment(closed)) is not None:
-            cells["RESULT"] = summarize_payment(payment)
-            cells["BOOKED"], cells["NEXT STEP"] = payment.booked, payment.next_step
-        if cells["BY"] in ("pending", "overdue"):
-            cells["ENDED"] = None
-        if closed.ended_at is not None:
-            cells["HOLDER"] = formatting.format_holder(closed.owner, closed.context)
-            cells["SINCE"] = formatting.format_time(closed.ended_at)
-        elif closed.result is None or self._has_done_times:
-            cells["HOLDER"] = cells["SINCE"] = closed_csv.UNKNOWN
-        if doubt is not None and doubt.later_attempts:
-            cells["LATER ATTEMPTS"] = formatting.format_later_attempts(doubt)
-        return {title: escape_unprintable(text) for title, text in cells.items() if text}
+
+class TerminalWriter:
+    """Prints `holdfast closed` for a terminal: a short row for each key, and below it a line for each further fact."""
+
+    def __init__(self, width: int, *, has_done_times: bool) -> None:
+        self._width = width
+        self._has_done_times = has_done_times
+        self._table = KeyTable(_TERMINAL_TITLES, width, right_aligned={"LEFT"})
+
+    def write(self, rows: Sequence[ListedKey]) -> None:
+        """Print one page of listed keys."""
+        entries = [self._build_entry(each.closed) for each in rows]
+        if self._table.fit_columns([row for row, _ in entries]):
+            entries.insert(0, (_TERMINAL_TITLES, []))
+        for row, details in entries:
+            ending = [""] if details else []
+            click.echo("\n".join((*self._table.format_row(row), *details, *ending)))
+
+    def finish(self, total: int, following: str | None) -> None:
+        """Print the header row if the list is empty."""
+        if not total:
+            self.write(())
+
+    def break_off(self) -> None:
+        """Print a last line that marks the list as incomplete."""
+        click.echo(closed_csv.INCOMPLETE)
+
+    def _build_entry(self, closed: holdfast.Closure) -> tuple[Sequence[str], list[str]]:
+        """Return the cells of a key's row, and the lines below it. A finished key gets no lines that say only that."""
+        cells = _build_cells(closed, has_done_times=self._has_done_times)
+        payment = describe_payment(closed)
+        result = cells.get("RESULT", "-")
+        if payment is None:  # a payment's references must stay whole
+            result = shorten_text(result, self._width - len(INDENT))
+        if closed.result is not None:
+            cells.pop("ENDED", None)
+        if payment is not None and payment.state == "finished":
+            cells.pop("ERROR", None)  # the result names it
+            del cells["NEXT STEP"]
+            if payment.booked == "yes":
+                del cells["BOOKED"]
+        left = "-" if closed.remaining is None else formatting.format_time_left(closed.remaining)
+        details = [
+            line
+            for title in _TERMINAL_DETAIL_TITLES
+            if title in cells
+            for line in self._format_detail(title, cells[title])
+        ]
+        return (cells["KEY"], cells["BY"], cells["TOKEN"], left, result), details
+
+    def _format_detail(self, title: str, text: str) -> Iterable[str]:
+        line = f"{INDENT}{title.lower()}: {text}"
+        whole = [text] if title == "ARGUMENTS" else []
+        return wrap_line(line, self._width, len(INDENT) + 2, whole)
+
+
+def _build_cells(closed: holdfast.Closure, *, has_done_times: bool) -> dict[str, str]:
+    """Return the printable cells of a key that have a value, by the titles of their columns."""
+    doubt = closed.doubt
+    cells = {
+        "KEY": closed.key,
+        "BY": formatting.describe_state(closed),
+        "TOKEN": str(closed.token),
+        "ENDED": formatting.describe_ending(closed),
+        "LEFT": "until resolved" if closed.remaining is None else f"{closed.remaining:.1f} s",
+        "RESULT": closed.result if closed.error is None else None,
+        "ERROR": closed.error,
+        "ARGUMENTS": None if doubt is None else doubt.arguments,
+    }
+    if (payment := describe_payment(closed)) is not None:
+        cells["RESULT"] = summarize_payment(payment)
+        cells["BOOKED"], cells["NEXT STEP"] = payment.booked, payment.next_step
+    if cells["BY"] in ("pending", "overdue"):
+        cells["ENDED"] = None
+    if closed.ended_at is not None:
+        cells["HOLDER"] = formatting.format_holder(closed.owner, closed.context)
+        cells["SINCE"] = formatting.format_time(closed.ended_at)
+    elif closed.result is None or has_done_times:
+        cells["HOLDER"] = cells["SINCE"] = closed_csv.UNKNOWN
+    if doubt is not None and doubt.later_attempts:
+        cells["LATER ATTEMPTS"] = formatting.format_later_attempts(doubt)
+    return {title: escape_unprintable(text) for title, text in cells.items() if text}
 
 
 class JsonWriter:

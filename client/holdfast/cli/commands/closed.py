@@ -21,11 +21,13 @@ from holdfast.cli.closed_keys.closed_writers import (
     ListedKey,
     ListWriter,
     TableWriter,
+    TerminalWriter,
     WorkbookWriter,
 )
 from holdfast.cli.closed_keys.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import describe_state, format_count, format_time, is_import_event
+from holdfast.cli.layout import find_terminal_width
 from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import Progress, print_error, print_notice
 from holdfast.protocol.decoding import RawItems, decode_response
@@ -107,6 +109,9 @@ def closed(
     resolve` reopens it or marks it done. For a payment, RESULT, BOOKED and NEXT STEP tell how far it has come. Standard error
     gives the total.
 
+    A terminal shows the details of a key below its row, and cuts a long result of `once`, which `holdfast show KEY` prints in full.
+    A file or a pipe gets one line for each key, with all columns.
+
     HOLDER and SINCE tell who closed a key, and when. For done keys they take a request each, and are looked up only with --csv,
     --xlsx, --since, --until or --by declined. A key whose time is unknown passes every time filter.
 
@@ -132,6 +137,8 @@ def closed(
         writer = JsonWriter()
     elif workbook is not None:
         writer = WorkbookWriter(workbook)
+    elif (width := find_terminal_width()) is not None:
+        writer = TerminalWriter(width, has_done_times=needs_done_times)
     else:
         writer = TableWriter(has_done_times=needs_done_times)
     listing = _Listing(query, writer)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -26,8 +27,9 @@ from holdfast.cli.connection import (
     probe_store,
 )
 from holdfast.cli.errors import run_coroutine_or_exit
+from holdfast.cli.layout import print_advice, print_wrapped
 from holdfast.cli.options import json_option
-from holdfast.cli.output import print_json, print_line
+from holdfast.cli.output import print_json
 from holdfast.cli.records import periods
 from holdfast.health import diagnosis, doubts, reconcilers
 from holdfast.health.cluster_poll import (
@@ -115,19 +117,22 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
             }
         )
     else:
+        keys = [] if unsettled is None else [each.key for each in unsettled.oldest]
         for finding in findings:
-            _print_finding(finding)
+            _print_finding(finding, keys)
     if any((each.check, each.severity, each.nodes) == ("answers", "bad", ()) for each in findings):
         raise click.exceptions.Exit(exit_codes.UNREACHABLE)
     if any(each.severity == "bad" for each in findings):
         raise click.exceptions.Exit(exit_codes.FAILED)
 
 
-def _print_finding(finding: Finding) -> None:
+def _print_finding(finding: Finding, keys: Sequence[str] = ()) -> None:
+    """Print a finding and its advice, without breaking a line within any of `keys`."""
     nodes = f" {', '.join(finding.nodes)}:" if finding.nodes and finding.severity != "ok" else ""
-    print_line(f"{SEVERITY_LABELS[finding.severity]:8}{finding.check}:{nodes} {finding.seen}")
+    label = f"{SEVERITY_LABELS[finding.severity]:8}"
+    print_wrapped(f"{label}{finding.check}:{nodes} {finding.seen}", indent=len(label), whole=keys)
     if finding.advice:
-        print_line(f"{'':8}  -> {finding.advice}")
+        print_advice(finding.advice, margin=len(label))
 
 
 async def _diagnose_store(endpoints: str) -> _Diagnosis:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import click
@@ -10,6 +11,7 @@ import holdfast
 from holdfast.cli import formatting
 from holdfast.cli.closed_keys.key_history import KeyHistory
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
+from holdfast.cli.lock_details import print_lock_details
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 
@@ -27,31 +29,34 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
     if as_json:
         print_json(explanation.raw)
         return
-    for line in formatting.format_lock(explanation.lock):
-        print_line(line)
-    for holder in explanation.lock.holders:
-        print_line(f"  token {holder.token} has been held for {holder.held:.1f} s")
-    for place, (waiter, blockers) in enumerate(explanation.waits_for, start=1):
-        print_line(f"  {place}. has waited {waiter.waited:.1f} s, for:")
-        for each in blockers:
-            name = formatting.format_owner(each.owner, each.session_ref, each.context)
-            print_line(f"       {each.key}, token {each.token} of {name}")
-    if imported is not None:
-        print_line(
-            f"  {formatting.format_import(imported)} at {formatting.format_time(imported.at)}"
-        )
-    if explanation.last_end is not None:
-        print_line(f"  {formatting.format_last_hold(explanation.last_end)}")
-    if explanation.grants or explanation.last_end is None:
-        print_line(f"  {format_grant_statistics(explanation)}")
-    if explanation.horizon is not None:
-        print_line(f"  the history reaches back to {formatting.format_time(explanation.horizon)}")
-    for late in explanation.late_writes:
-        print_line(f"  {formatting.format_late_write(late)}")
+    print_lock_details(explanation.lock, _format_explanation(explanation, imported))
     closed = explanation.lock.closed
     if closed is not None and closed.by in ("in_doubt", "pending"):
         for line in formatting.format_in_doubt_advice(closed):
             print_line(line)
+
+
+def _format_explanation(
+    explanation: holdfast.Explanation, imported: holdfast.Record | None
+) -> Iterator[str]:
+    yield from formatting.format_lock(explanation.lock)
+    for holder in explanation.lock.holders:
+        yield f"  token {holder.token} has been held for {holder.held:.1f} s"
+    for place, (waiter, blockers) in enumerate(explanation.waits_for, start=1):
+        yield f"  {place}. has waited {waiter.waited:.1f} s, for:"
+        for each in blockers:
+            name = formatting.format_owner(each.owner, each.session_ref, each.context)
+            yield f"       {each.key}, token {each.token} of {name}"
+    if imported is not None:
+        yield f"  {formatting.format_import(imported)} at {formatting.format_time(imported.at)}"
+    if explanation.last_end is not None:
+        yield f"  {formatting.format_last_hold(explanation.last_end)}"
+    if explanation.grants or explanation.last_end is None:
+        yield f"  {format_grant_statistics(explanation)}"
+    if explanation.horizon is not None:
+        yield f"  the history reaches back to {formatting.format_time(explanation.horizon)}"
+    for late in explanation.late_writes:
+        yield f"  {formatting.format_late_write(late)}"
 
 
 async def _read(

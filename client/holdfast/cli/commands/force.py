@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import importlib
+from typing import Final
 
 import click
 
 from holdfast.cli import exit_codes
 from holdfast.cli.connection import call_client_or_exit, endpoints_option, find_store_kind
 from holdfast.cli.errors import explain_missing_extras
+from holdfast.cli.layout import find_terminal_width
 from holdfast.cli.options import json_option, operator_option, reason_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice, print_warning
 from holdfast.errors import Unsuitable
 from holdfast.fencing import Stale
+
+TOKENS_SHOWN_MAX: Final = 5
+"""The most tokens of ended holds that are named in a terminal. More are only counted."""
 
 
 @click.command(short_help="Forcibly release another owner's lock.")
@@ -76,8 +81,11 @@ def force(
             }
         )
         return
-    tokens = ", ".join(map(str, ended.tokens))
-    print_line(f"{key}: ended the hold of token {tokens}; the floor is {ended.floor}")
+    if len(ended.tokens) > TOKENS_SHOWN_MAX and find_terminal_width() is not None:
+        holds = f"{len(ended.tokens):,} holds"
+    else:
+        holds = f"the hold of token {', '.join(map(str, ended.tokens))}"
+    print_line(f"{key}: ended {holds}; the floor is {ended.floor}")
     if floor_raised is not None:
         print_line(
             "the ledger now rejects fencing tokens below the floor"

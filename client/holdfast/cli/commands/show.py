@@ -6,8 +6,9 @@ import click
 
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import add_payment_field, format_elapsed_times, format_lock
+from holdfast.cli.lock_details import print_lock_details
 from holdfast.cli.options import json_option
-from holdfast.cli.output import print_json, print_line
+from holdfast.cli.output import print_json
 
 
 @click.command(short_help="Show the holders and waiters of a lock.")
@@ -24,7 +25,4 @@ def show(key: str, endpoints: str, as_json: bool) -> None:
         closed = lock.closed and {"closed": add_payment_field(lock.raw["closed"], lock.closed)}
         print_json({**lock.raw, **(closed or {})})
         return
-    for line in format_lock(lock):
-        print_line(line)
-    for line in format_elapsed_times(lock):
-        print_line(line)
+    print_lock_details(lock, [*format_lock(lock), *format_elapsed_times(lock)])

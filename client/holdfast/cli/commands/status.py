@@ -10,8 +10,14 @@ import click
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
-from holdfast.cli.connection import ENDPOINTS_DEFAULT, call_client_or_exit, endpoints_option
+from holdfast.cli.connection import (
+    ENDPOINTS_DEFAULT,
+    call_client_or_exit,
+    endpoints_option,
+    find_store_kind,
+)
 from holdfast.cli.errors import run_coroutine_or_exit
+from holdfast.cli.layout import find_terminal_width, print_advice, print_wrapped
 from holdfast.cli.options import json_option
 from holdfast.cli.output import (
     create_console,
@@ -42,6 +48,8 @@ from holdfast.stores.address import parse_store_address
 def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_json: bool) -> None:
     """Show the cluster's leader, each node's state and log position, and the keys in doubt.
 
+    For a SQL or Redis store, show whether it responds. In JSON, a file or a pipe, such a store appears as a cluster of one node.
+
     \b
     Exit codes:
       0   at least one node knows a leader
@@ -62,10 +70,15 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         key=lambda view: (view.leader is not None, view.term, view.leader == view.node),
         default=None,
     )
+    is_shown_as_store = find_store_kind(endpoints) is not None and find_terminal_width() is not None
     if as_json:
         print_json(_status_json(views, best) | {"doubts": unsettled and unsettled.to_json()})
     else:
-        _print_status(views, best)
+        if is_shown_as_store:
+            _print_store_status(views)
+        else:
+            _print_status(views, best)
+        _print_errors(views)
         _print_doubts(unsettled)
     if (denial := denials.find_denial(views)) is not None:
         print_warning(str(denial))
@@ -73,11 +86,12 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         raise click.exceptions.Exit(exit_codes.FAILED)
     if best is None or best.leader is None:
         to_do = "; `holdfast up` starts a cluster" if endpoints == ENDPOINTS_DEFAULT else ""
-        print_error(
-            f"no node responded{to_do}"
-            if best is None
-            else "no leader: the reachable nodes have not elected one"
-        )
+        if best is not None:
+            print_error("no leader: the reachable nodes have not elected one")
+        elif is_shown_as_store:
+            print_error("the store did not respond")
+        else:
+            print_error(f"no node responded{to_do}")
         if best is not None and best.term == 0:
             others = {node.name for node in best.nodes} - {it.node for it in responses.values()}
             advice = f"start or ask {', '.join(sorted(others))}, which may have the data"
@@ -114,9 +128,9 @@ def _print_doubts(unsettled: doubts.Doubts | None) -> None:
     if unsettled is None or unsettled == doubts.Doubts():
         return
     finding = doubts.build_finding(unsettled)
-    print_line(finding.seen)
+    print_wrapped(finding.seen, whole=[each.key for each in unsettled.oldest])
     if finding.advice:
-        print_line(f"  -> {finding.advice}")
+        print_advice(finding.advice)
 
 
 def _status_json(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> dict[str, Any]:
@@ -153,6 +167,16 @@ def _print_status(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> None
     for node in members.values():  # not polled: shown as the best informed node sees them
         table.add_row(node.http or "-", node.name, node.state, "-", "-")
     create_console().print(table)
+
+
+def _print_store_status(views: StatusByUrl) -> None:
+    """Print that a SQL or Redis store responds, if it does. It has no leader, term or log, although its response names them."""
+    for url, view in views.items():
+        if isinstance(view, holdfast.ClusterInfo):
+            print_line(f"{url}: the store responds")
+
+
+def _print_errors(views: StatusByUrl) -> None:
     for url, view in views.items():
         if isinstance(view, holdfast.HoldfastError):
             print_warning(str(view) if url in str(view) else f"{url}: {view}")

@@ -14,6 +14,7 @@ from holdfast.cli.connection import (
     call_client_or_exit,
     endpoints_option,
 )
+from holdfast.cli.layout import print_advice, print_wrapped
 from holdfast.cli.options import json_option, operator_option, prefix_option, reason_option
 from holdfast.cli.output import print_json, print_line, print_notice, print_warning
 from holdfast.cli.records import periods
@@ -166,10 +167,10 @@ def _print_periods(found: list[holdfast.VerificationPeriod], prefix: str, as_jso
         print_json({"periods": [periods.period_to_json(each) for each in selected]})
         return
     for period in selected:
-        print_line(periods.format_period(period))
+        print_wrapped(periods.format_period(period), whole=[period.prefix])
     if any(each.remaining and each.cause == "replaced" for each in selected):
-        print_line(f"  -> {CLUSTER_REPLACED_DETAIL}")
+        print_advice(CLUSTER_REPLACED_DETAIL)
     elif any(each.remaining for each in selected):
-        print_line(f"  -> {periods.EFFECT}")
+        print_advice(periods.EFFECT)
     elif not selected:
         print_line(periods.NONE_RUNNING + (f" for {periods.format_keys(prefix)}" if prefix else ""))
