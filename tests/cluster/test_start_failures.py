@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from holdfast_coordinator import server
-from holdfast_coordinator.config import load
+from holdfast_coordinator.config import INSECURE, load
 from holdfast_coordinator.http import HttpListenError
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.process.service_manager import SystemdNotifier
@@ -27,18 +27,33 @@ def ports() -> dict[str, int]:
     return dict(zip(LISTENERS, find_free_ports(3), strict=True))
 
 
-async def start_node(directory: Path, ports: dict[str, int]) -> int:
+async def start_node(directory: Path, ports: dict[str, int], listen: str = "") -> int:
     addresses = ", ".join(f"{name}: '127.0.0.1:{port}'" for name, port in ports.items())
     path = directory / "cluster.yml"
-    path.write_text(f"cluster: c\ndata_dir: data\nnodes:\n  - {{name: n1, {addresses}}}\n")
-    return await server._serve(load(path, {}), "n1", SystemdNotifier(None), {}, bootstrap=True)
+    nodes = f"nodes:\n  - {{name: n1, {addresses}}}\n"
+    path.write_text(f"cluster: c\ndata_dir: data\ninsecure: {INSECURE}\n{nodes}")
+    config = load(path, {"HOLDFAST_LISTEN": listen})
+    return await server._serve(config, "n1", SystemdNotifier(None), {}, bootstrap=True)
 
 
 @pytest.mark.parametrize("listener", LISTENERS)
 async def test_port_in_use_exits_with_retryable_code_75(tmp_path, ports, listener, capsys):
     with socket.create_server(("127.0.0.1", ports[listener])):
         assert await start_node(tmp_path, ports) == 75
-    assert f"127.0.0.1:{ports[listener]}" in capsys.readouterr().err
+    error = capsys.readouterr().err
+    assert f"127.0.0.1:{ports[listener]}" in error
+    assert "stop the program that uses the port" in error
+
+
+@pytest.mark.parametrize("listener", LISTENERS)
+async def test_address_of_another_machine_is_not_blamed_on_a_program(
+    tmp_path, ports, listener, capsys
+):
+    assert await start_node(tmp_path, ports, f"{listener}=192.0.2.1:7601") == 75
+    error = capsys.readouterr().err
+    assert "192.0.2.1:7601" in error
+    assert "HOLDFAST_LISTEN=0.0.0.0" in error
+    assert "stop the program" not in error
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from click.testing import CliRunner, Result
 
 from holdfast.cli.app import command
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -50,3 +51,15 @@ async def holdfast_command(
     )
     output, _ = await process.communicate()
     return await process.wait(), output.decode()
+
+
+async def wait_for_healthy_members() -> None:
+    """Wait until `holdfast doctor` finds that all nodes at `HOLDFAST_ENDPOINTS` answer, agree and are up to date."""
+    wanted = {"answers", "leader", "majority", "lag", "settings"}
+
+    async def list_missing() -> set[str]:
+        _, output = await holdfast_command("doctor", "--json", "--seconds", 0.1)
+        findings = json.loads(output).get("findings", [])
+        return wanted - {each["check"] for each in findings if each["severity"] == "ok"}
+
+    await until(list_missing, lambda missing: not missing)

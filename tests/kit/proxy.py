@@ -115,7 +115,10 @@ class Proxy:
             self._tasks.discard(task)
 
     async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        upstream, to_server = await asyncio.open_connection("127.0.0.1", self._upstream_port)
+        try:
+            upstream, to_server = await asyncio.open_connection("127.0.0.1", self._upstream_port)
+        except ConnectionRefusedError:  # the server is down, so the client's connection ends
+            return
         swallow, is_frozen = asyncio.Event(), asyncio.Event()
         self._freezers.add(is_frozen)
 
