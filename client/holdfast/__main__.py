@@ -63,6 +63,8 @@ def _set_early_signal_handlers() -> None:
 
     The handlers end the process without an exception, which a finalizer or an event loop could swallow.
     """
+    # If the caller ignores SIGCHLD, the kernel discards the exit status of every child, and `subprocess` reports 0.
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     if sys.argv[1:2] == ["serve"]:
         # A starting node has nothing to hand over, and its files survive an exit at any point.
         for each in (signal.SIGTERM, signal.SIGINT):

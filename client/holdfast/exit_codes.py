@@ -18,7 +18,7 @@ USAGE: Final = 2
 UNREACHABLE: Final = 69
 """Exit code when no node responded or could serve the request (EX_UNAVAILABLE)."""
 LOST: Final = 75
-"""Exit code when the lock was lost and the child command was stopped (EX_TEMPFAIL)."""
+"""Exit code when the lock was lost and the child command's group was signalled to stop (EX_TEMPFAIL)."""
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 MAX: Final = 255

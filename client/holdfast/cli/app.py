@@ -49,7 +49,7 @@ Exit codes:
   1      failure; see standard error. lock: the key is held (-E chooses another code)
   2      invalid arguments or configuration; nothing was started
   69     no node responded or could serve the request
-  75     lock, once: the lock was lost and the command was stopped
+  75     lock, once: the lock was lost, and the command was signalled to stop
   126    lock, once: the command cannot be executed
   127    lock, once: there is no such command
   128+n  terminated by signal n (130: Ctrl-C); lock: also if it ended COMMAND or the wait

@@ -11,7 +11,9 @@ import tempfile
 from pathlib import Path
 from typing import IO, Final
 
-from holdfast.cli.run.process_group import signal_group
+from holdfast.cli.output import print_warning
+from holdfast.cli.run.environment import read_caller_environment
+from holdfast.cli.run.process_group import describe_forbidden, signal_group
 from holdfast.runtime.boot_clock import boot_seconds
 
 STALL_SECONDS: Final = 1800.0
@@ -39,7 +41,7 @@ def deliver_backup(file: Path, name: str, command: str) -> None:
             shell,
             stdin=unread,
             stdout=output,
-            env=os.environ | {"HOLDFAST_BACKUP_NAME": name},
+            env=read_caller_environment() | {"HOLDFAST_BACKUP_NAME": name},
             start_new_session=True,
         ) as child,
     ):
@@ -48,12 +50,10 @@ def deliver_backup(file: Path, name: str, command: str) -> None:
             pipe.close()
             code = child.wait(STALL_SECONDS)
         except subprocess.TimeoutExpired:
-            raise DeliveryError(
-                f"made no progress for {STALL_SECONDS:g} s, and was killed"
-            ) from None
+            raise DeliveryError(f"made no progress for {STALL_SECONDS:g} s") from None
         finally:
             if child.returncode is None:
-                signal_group(child.pid, signal.SIGKILL)
+                _kill_command(child.pid)
         if code != 0:
             raise DeliveryError(f"exited with {code}" if code > 0 else f"got signal {-code}")
         if not is_written or unread.read(1):
@@ -64,6 +64,14 @@ def deliver_backup(file: Path, name: str, command: str) -> None:
             raise DeliveryError(
                 "printed the backup instead of storing it (if it did both, end it with > /dev/null)"
             )
+
+
+def _kill_command(group: int) -> None:
+    signal_group(group, signal.SIGKILL)
+    if (forbidden := describe_forbidden(group)) is not None:
+        print_warning(
+            f"cannot stop all of the command: may not signal {forbidden}; stop them as that user"
+        )
 
 
 def _looks_like_backup(output: bytes) -> bool:

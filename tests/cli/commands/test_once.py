@@ -162,6 +162,18 @@ def test_cron_example_is_silent_when_key_is_done(job):
     assert len(job.runs) == 1
 
 
+def test_cron_example_warns_in_a_verification_period_until_its_remedy_is_run(job):
+    example = Path(__file__).parents[3] / "examples" / "cron" / "nightly-report"
+    (remedy,) = re.findall(r"(?m)^# +holdfast (verification end .*)$", example.read_text())
+    for _ in range(2):  # the remedy does not silence a later loss
+        assert run("verification", "start", "--reason=lost", "--operator=ops").exit_code == 0
+        job.key += "+"
+        assert "holdfast verification end" in job.run("-q").stderr
+        assert run(*shlex.split(remedy)).exit_code == 0
+        job.key += "+"
+        assert job.run("-q").output == ""
+
+
 def test_held_key_gives_the_conflict_exit_code(job, endpoints):
     with holdfast.connect_sync(endpoints, owner="other") as client, client.lock(job.key):
         held = job.run("-n")

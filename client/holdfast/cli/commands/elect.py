@@ -47,8 +47,8 @@ def elect(
     The leader holds the lock NAME. COMMAND receives the leadership epoch in HOLDFAST_TOKEN and HOLDFAST_FENCE. The
     epoch is greater than that of every earlier leader, and the systems that COMMAND writes to must reject lower ones.
 
-    Signals and exit codes work as in `holdfast lock`: COMMAND is dead when its lease can end, and 75 means that leadership
-    was lost and COMMAND was stopped. Run this command in a loop to campaign again.
+    Signals and exit codes work as in `holdfast lock`: COMMAND's group is killed before its lease can end, and 75 means that
+    leadership was lost. Put `sudo` or `su` before `holdfast`, not into COMMAND. Run this command in a loop to campaign again.
     """
     request = lock_runner.LockCommandArguments(
         endpoints=endpoints,

@@ -89,12 +89,15 @@ def lock(
     acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been interrupted
     (Ctrl-C, SIGQUIT, SIGHUP or SIGTERM). COMMAND gets the terminal when it needs it, and Ctrl-C also stops a calling script.
 
-    COMMAND is dead when its lease can end. If renewals fail, its group gets SIGTERM when the smaller of --grace and a third
+    COMMAND is killed before its lease can end. If renewals fail, its group gets SIGTERM when the smaller of --grace and a third
     of --ttl is left, and SIGKILL at the lease's end. The lock then counts as lost, however COMMAND exits. If this process
     is killed, the group gets SIGTERM at once, and SIGKILL after --grace or at the lease's end, whichever comes first;
     under an outer `holdfast` command, it gets SIGKILL at once.
 
-    COMMAND receives these environment variables:
+    Put `sudo` or `su` before `holdfast`, not into COMMAND. Work that they start may leave the group, or belong to a user
+    whom this process may not signal. Such work is not stopped, and can run beside the next holder.
+
+    COMMAND receives the caller's environment, and these variables:
 
     \b
       HOLDFAST_LOCK      the key
@@ -109,7 +112,7 @@ def lock(
       1          KEY was declined, whatever -E says; COMMAND was not run
       2          invalid arguments, or no permission for KEY; COMMAND was not run
       69         the cluster is unavailable, or a limit is reached; COMMAND was not run
-      75         the lock was lost, or not renewed in time; COMMAND was stopped
+      75         the lock was lost, or not renewed in time; COMMAND's group was signalled to stop
       126        COMMAND cannot be executed
       127        COMMAND does not exist
       128+n      signal n cancelled the wait; COMMAND was not run

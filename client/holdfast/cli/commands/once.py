@@ -133,6 +133,9 @@ def once(
     HOLDFAST_IDEMPOTENCY_KEY: a UUID for the provider, the same in every run for KEY. Each ends with the last process of
     its group. Only COMMAND gets standard input and inherited descriptors. Redis cannot be the store.
 
+    During a verification period, such as a new cluster's first 30 days, a first run without --recover prints a warning,
+    even with -q. `holdfast verification` shows the period, and can end it.
+
     \b
     Exit codes: that of COMMAND (128+n if signal n killed or stopped it), or:
       0          the work is done, by this run or an earlier one; also if this run's success could not be recorded
@@ -140,7 +143,7 @@ def once(
       1          KEY is in doubt, pending or declined, or --recover failed, whatever -E says; COMMAND was not run
       2          invalid arguments, an unsuitable store, or no permission for KEY; COMMAND was not run
       69         the cluster is unavailable, or a limit is reached; COMMAND was not run
-      75         the lock was lost; a running COMMAND was stopped, and KEY is then in doubt
+      75         the lock was lost; a running COMMAND's group was signalled to stop, and KEY is then in doubt
       126        COMMAND cannot be executed
       127        COMMAND does not exist
       128+n      signal n cancelled the wait or --recover; COMMAND was not run

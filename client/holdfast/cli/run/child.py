@@ -2,7 +2,7 @@
 
 `run_child` returns when the last process of the group has ended, so that the caller holds its lock until then. If the caller
 is cancelled or killed, or its lease is about to end, the group is stopped. A process that leaves the group, as a daemon does, is
-neither awaited nor stopped.
+neither awaited nor stopped. A member that this process may not signal is awaited while the lock lasts, and named in a warning.
 """
 
 from __future__ import annotations
@@ -18,11 +18,13 @@ from typing import Any, Final
 
 from holdfast.cli.output import print_notice
 from holdfast.cli.run.process_group import (
+    describe_forbidden,
     list_running,
     signal_group,
     wait_until_ended,
     wait_until_only,
 )
+from holdfast.cli.run.scripts import add_shell_if_needed
 from holdfast.cli.run.terminal import KEYBOARD_SIGNALS, Terminal
 from holdfast.cli.run.watchdog import Watchdog
 from holdfast.cli.run.witness import Witness, is_witness, list_programs
@@ -141,7 +143,7 @@ async def run_child(
             stopped_by = await _wait_for_leftovers(relay, watchdog, stopping)
         except BaseException:
             if watchdog.group:
-                signal_group(watchdog.group, signal.SIGKILL)
+                watchdog.send_signal(signal.SIGKILL)
             raise
         return status or -(stopped_by or 0)
 
@@ -221,16 +223,18 @@ async def _wait_for_leftovers(
 
 def _print_leftover_notice(group: int) -> None:
     running = list_programs(group)
+    if (forbidden := describe_forbidden(group)) is None:
+        remedy = "Ctrl-C or SIGTERM stops them, and the run then counts as interrupted"
+    else:
+        remedy = f"holdfast may not signal {forbidden}; stop them as that user"
     print_notice(
         f"the command has exited; holding the lock while waiting for its leftover processes {running or f'in group {group}'}. "
-        "Ctrl-C or SIGTERM stops them, and the run then counts as interrupted"
+        f"{remedy}"
     )
 
 
 def _forward_signal(watchdog: Watchdog, number: signal.Signals) -> None:
-    if number == signal.SIGTERM:
-        watchdog.note_sigterm()
-    signal_group(watchdog.group, number)
+    watchdog.send_signal(number)
     if number in STOP_SIGNALS:
         signal_group(watchdog.group, signal.SIGCONT)  # a suspended process must resume to handle it
 
@@ -254,7 +258,7 @@ def _start_process(
         relay.terminal.prepare_child()
 
     process = subprocess.Popen(  # noqa: S603 - what the user typed
-        command,
+        add_shell_if_needed(command, environment),
         env=dict(environment),
         process_group=0,
         preexec_fn=prepare_child,  # noqa: PLW1509 - it takes no lock that another thread could hold
@@ -272,4 +276,4 @@ async def _terminate_group(watchdog: Watchdog, ended: asyncio.Future[Any]) -> No
     _forward_signal(watchdog, signal.SIGTERM)
     await asyncio.wait([ended], timeout=watchdog.grace)
     # Kill the group even if the child has exited: its descendants have lost the lock too.
-    signal_group(watchdog.group, signal.SIGKILL)
+    watchdog.send_signal(signal.SIGKILL)

@@ -1,15 +1,15 @@
 """Runs a child command while holding a lock, for `holdfast lock` and `holdfast elect`. `holdfast once` reuses the helpers.
 
-The child never runs without the lock: it starts after the grant, is dead when its lease can end, and is stopped if the lock is
-lost in another way. Otherwise its own exit status is returned. Messages go to standard error, because standard output belongs
-to the child.
+The child starts after the grant, is killed before its lease can end, and is stopped if the lock is lost in another way
+(`child.py` has the limits). Otherwise its own exit status is returned. Messages go to standard error, because standard output
+belongs to the child.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import math
-import os
 import re
 import shlex
 import signal
@@ -30,6 +30,7 @@ from holdfast.cli.formatting import describe_ending, format_resolve_command
 from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run.child import SignalRelay, run_child
+from holdfast.cli.run.environment import read_caller_environment
 from holdfast.cli.run.watchdog import RENEWAL_POLL_SECONDS
 from holdfast.grant import hold_of
 from holdfast.options import LockKeywords
@@ -294,7 +295,7 @@ def report_start_failure(request: LockCommandArguments, error: OSError) -> int:
     """Print why the command could not be started, and return the shell's exit code for "not found" or "not executable"."""
     command = request.command
     print_warning(
-        f"cannot run {command[0]!r} under {request.key!r}: {error.strerror}{_suggest_shell_wrapper(command)}"
+        f"cannot run {command[0]!r} under {request.key!r}: {error.strerror}{_explain_start_failure(command, error)}"
     )
     is_missing = isinstance(error, FileNotFoundError)
     return exit_codes.NOT_FOUND if is_missing else exit_codes.NOT_EXECUTABLE
@@ -326,8 +327,10 @@ def report_error(error: holdfast.HoldfastError) -> int:
     return exit_codes.UNREACHABLE if isinstance(error, holdfast.LimitReached) else exit_codes.USAGE
 
 
-def _suggest_shell_wrapper(command: tuple[str, ...]) -> str:
-    """Return a hint to use `sh -c` if the command looks like a quoted shell line, which `consul lock` accepts."""
+def _explain_start_failure(command: tuple[str, ...], error: OSError) -> str:
+    """Return a hint for a file of an unknown format, or for a quoted shell line, which `consul lock` accepts."""
+    if error.errno == errno.ENOEXEC:
+        return "; the file, or the interpreter in its #! line, is not a program for this kind of machine"
     is_line = len(command) == 1 and " " in command[0]
     return "; to run a shell command line, use: -- sh -c '...'" if is_line else ""
 
@@ -338,12 +341,14 @@ def _untyped_lock_method(client: holdfast.AsyncClient) -> Callable[..., holdfast
 
 
 def _build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, str]:
-    """Return a copy of the environment plus the variables that describe the held lock, such as `HOLDFAST_TOKEN`."""
+    """Return the caller's environment plus the variables that describe the held lock, such as `HOLDFAST_TOKEN`."""
     deadline = boot_seconds() + grant.remaining()
     fence = {} if grant.fence is None else {"HOLDFAST_FENCE": str(grant.fence)}
+    inherited = read_caller_environment()
     # The fence of an outer command belongs to another key. The idempotency key of an outer `once` still names the work.
+    inherited.pop("HOLDFAST_FENCE", None)
     return {
-        **{name: value for name, value in os.environ.items() if name != "HOLDFAST_FENCE"},
+        **inherited,
         **fence,
         "HOLDFAST_LOCK": key,
         "HOLDFAST_TOKEN": str(grant.token),

@@ -20,13 +20,12 @@ from holdfast.cli.formatting import format_resolve_command
 from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run import lock_runner
 from holdfast.cli.run.child import SignalRelay
+from holdfast.cli.run.scripts import SHELL
 from holdfast.grant import hold_of
 from holdfast.locking.flows import run_flow
 from holdfast.once import OnceFunction, OnceKeywords
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.results.refusals import describe_doubt
-
-SHELL: Final = "/bin/sh"
 
 NOT_DONE_EXIT_CODE: Final = 199
 """The exit code by which `--recover` allows another run. Shells, signals, interpreters and common tools do not fail with it."""
@@ -81,7 +80,9 @@ class _CommandFunction(OnceFunction):
     def warn_of_unverified_attempt(self, key: str, period: int) -> None:
         print_warning(
             f"the store may have lost the record of {key!r} (see `holdfast verification`), so finished work may run again; "
-            "--recover looks first, unless --verify is never"
+            "--recover looks first, unless --verify is never. This warning lasts for the verification period. "
+            "If `holdfast found` started it, and no other store has ever served your keys, end it: "
+            "holdfast verification end --reason ... --operator ..."
         )
 
 

@@ -10,11 +10,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
-
-from holdfast.cli.output import print_warning
 
 PROC: Final = Path("/proc")
 POLL_SECONDS_MIN: Final = 0.005
@@ -43,16 +42,31 @@ class ProcessStatus(NamedTuple):
 
 
 def signal_group(group: int, number: int) -> None:
-    """Send a signal to a process group, ignoring a group that has already exited."""
-    try:
+    """Send a signal to those members of a process group that may get it. `describe_forbidden` names the others."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(group, number)
-    except ProcessLookupError:
-        return
-    except PermissionError:  # macOS also refuses a group of zombies
-        if running := list_running(group):
-            print_warning(
-                f"may not send signal {number} to another user's processes {running}; stop them as that user"
-            )
+
+
+def describe_forbidden(group: int) -> str | None:
+    """Name the running members of a group that this process may not signal, or return None if it finds none.
+
+    A signal to the group succeeds if it reaches any one member, so each member is probed. The leader is known without /proc.
+    """
+    members = sorted({group, *list_running(group)})
+    if forbidden := [pid for pid in members if _is_refused(os.kill, pid) and not _is_zombie(pid)]:
+        return f"another user's processes {forbidden}"
+    # /proc may hide other users' processes. macOS also refuses a group of zombies, so its refusal proves nothing.
+    if sys.platform == "linux" and not _read_members(group) and _is_refused(os.killpg, group):
+        return f"another user's processes in group {group}"
+    return None
+
+
+def _is_refused(send: Callable[[int, int], None], target: int) -> bool:
+    try:
+        send(target, 0)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 async def wait_until_ended(group: int) -> None:

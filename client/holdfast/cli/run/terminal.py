@@ -140,9 +140,9 @@ class Terminal:
 
     def prepare_child(self) -> None:
         """In the child, between fork and exec: take the terminal if it is lent from the start, and become able to ask for it."""
-        signal.signal(signal.SIGTSTP, signal.SIG_IGN)
         if not self.exists:
             return
+        signal.signal(signal.SIGTSTP, signal.SIG_IGN)
         if self._is_lent and self._read_foreground() == self._job:
             self._set_foreground(os.getpgrp())
         for number in ASKING_SIGNALS:

@@ -14,7 +14,7 @@ SIGTERM from this process, or if this command is nested in another one, whose si
     time 1  the outer lock has a new holder, so the inner child must get no grace period
 
 The alternative, PR_SET_PDEATHSIG, works only on Linux, knows no deadline, and misses grandchildren. A child that moves to
-another group or session, as daemons do, is not covered.
+another group or session, as daemons do, is not covered. Nor is a process of another user, which only root may signal.
 """
 
 from __future__ import annotations
@@ -29,7 +29,12 @@ from collections.abc import Callable
 from typing import Final, Self
 
 from holdfast.cli.output import print_warning
-from holdfast.cli.run.process_group import list_running, read_status, signal_group
+from holdfast.cli.run.process_group import (
+    describe_forbidden,
+    list_running,
+    read_status,
+    signal_group,
+)
 from holdfast.cli.run.witness import is_witness
 from holdfast.runtime.boot_clock import BOOT_CLOCK_ID, boot_seconds
 from holdfast.runtime.clock import BootClock
@@ -84,7 +89,7 @@ class Watchdog:
     """A helper process that stops the child's group when `lease` is about to end, or when this process dies.
 
     Use it as a context manager around the child's lifetime. `grace` is the longest time between SIGTERM and SIGKILL, in seconds.
-    `stopping` is called, at the latest when the block ends, if the group was stopped. It may be called more than once.
+    `stopping` is called, at the latest when the block ends, if the group was signalled. It may be called more than once.
     """
 
     def __init__(self, lease: Lease, grace: float, stopping: Callable[[], None]) -> None:
@@ -93,6 +98,7 @@ class Watchdog:
         self._lease, self._stopping = lease, stopping
         self._skips_grace = _is_nested()
         """Whether the group gets SIGKILL as soon as this process dies."""
+        self._has_warned = False
         self._helper: subprocess.Popen[bytes] | None = None
         self._follower: asyncio.Task[None] | None = None
 
@@ -132,10 +138,23 @@ class Watchdog:
         self.group = group
         self._follower = asyncio.create_task(self._follow_lease())
 
-    def note_sigterm(self) -> None:
-        """Record that this process sends SIGTERM to the group."""
-        self._skips_grace = True
-        self._send_state()
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal to the group from this process, and warn if some of its members may not get it."""
+        if number == signal.SIGTERM:
+            self._skips_grace = True
+            self._send_state()
+        signal_group(self.group, number)
+        self.warn_of_forbidden_members()
+
+    def warn_of_forbidden_members(self) -> None:
+        """Warn, at most once, if the group has processes that neither this process nor the helper may signal."""
+        if self._has_warned or (forbidden := describe_forbidden(self.group)) is None:
+            return
+        self._has_warned = True
+        print_warning(
+            f"cannot stop all of the command: may not signal {forbidden}, which can outlive the lock; "
+            "stop them as that user, and put sudo or su before holdfast"
+        )
 
     def __exit__(self, *_: object) -> None:
         """End the helper process, and call `stopping` if it has signalled the group."""
@@ -155,12 +174,13 @@ class Watchdog:
             self._read_report()
             look_at = min(lease.renewal_due_at(), now + EXTRA_RENEWAL_POLL_SECONDS)
             await clock.sleep_until(max(look_at, now + RENEWAL_POLL_SECONDS))
-        signal_group(self.group, signal.SIGKILL)
+        self.send_signal(signal.SIGKILL)
         self._stopping()
 
     def _read_report(self) -> None:
         if self._helper is not None and self._helper.stdout and self._helper.stdout.read(1):
             self._stopping()
+            self.warn_of_forbidden_members()
 
     def _send_state(self) -> None:
         if self._helper is not None and self._helper.stdin is not None:
