@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+import holdfast
 from kit.cluster import ClusterFactory, run_in_background
+from kit.waiting import WITHIN_SECONDS, block_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -75,6 +77,7 @@ class Run:
 
     def terminate(self) -> int:
         self._process.terminate()
+        self._process.wait(WITHIN_SECONDS)  # before the end of its input can end the program
         return self.ends()
 
 
@@ -134,6 +137,18 @@ def test_systemd_timer_example_runs_report_on_only_one_machine(
     assert second.rest[0] == ""
     assert f"'reports/nightly/{programs.parent.name}' is done already" in second.rest[1]
     assert unit("nightly-report.timer")["Timer"]["OnCalendar"]
+
+
+def test_systemd_service_example_stops_cleanly_as_standby_and_as_holder(
+    endpoints: str, programs: Path
+) -> None:
+    holder = of_unit("dispatcher.service", endpoints, programs)
+    assert holder.said().startswith("dispatcher ")
+    standby = of_unit("dispatcher.service", endpoints, programs)
+    with holdfast.connect_sync(endpoints) as client:
+        block_until(lambda: client.read_lock("payments/dispatcher").waiters)
+    accepted = int(unit("dispatcher.service")["Service"]["SuccessExitStatus"])
+    assert (standby.terminate(), holder.terminate()) == (accepted, accepted)
 
 
 def test_systemd_service_example_fails_over_to_second_machine(
