@@ -32,7 +32,11 @@ METRICS: Final = "metrics"
 WORKERS_FOLDER: Final = "/etc/holdfast/workers"
 """Where the workers' holdfast.env expects its bundle, because systemd and Docker expand nothing in such a file."""
 
-SERVICE_ENVIRONMENT: Final = b"# The variables of this machine's node, such as HOLDFAST_LOG_FORMAT. Later bundles keep them.\n"
+SERVICE_ENVIRONMENT: Final = (
+    b"# The variables of this machine's node, such as HOLDFAST_LOG_FORMAT. Later bundles keep them.\n"
+    b"# Behind NAT or a floating address, the node must listen on another address than it has in cluster.yml:\n"
+    b"#HOLDFAST_LISTEN=0.0.0.0\n"
+)
 _SYSTEMD_FILES: Final = (
     "holdfast.sysusers",
     "holdfast@.service",
@@ -46,6 +50,7 @@ _INSTALLER_FILES: Final = (
     "installer/service.sh",
     "installer/trial.sh",
     "installer/ask_cluster.py",
+    "installer/check_addresses.py",
     "installer/check_release.py",
 )
 _ENDPOINTS_LINE: Final = re.compile(rb"^export HOLDFAST_ENDPOINTS='([^'\n]+)(?=')", re.MULTILINE)

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 PRIVATE_FOLDER_MODE: Final = 0o700
 STAGING_FOLDER: Final = "unfinished-holdfast-init"
 """Where bundles are written before they are moved into place, so that a killed command leaves none that looks usable."""
+_OWN_WHEELS: Final = "holdfast_locks-*.whl"
 _UPDATE_FOLDER: Final = re.compile(r"update-([0-9]+)")
 
 
@@ -120,7 +121,8 @@ def write_update(request: Request) -> Written:
         expiry, certificate_warnings = _plan_certificates(cluster, request)
         folder = _choose_update_folder(directory)
         wheels = request.wheel or _read_earlier_wheels(directory)
-        release = Release(wheels, is_given=bool(request.wheel))
+        earlier = [each.name for each in _find_in_node_bundles(directory, _OWN_WHEELS)]
+        release = Release(wheels, is_given=bool(request.wheel), earlier_wheel_names=earlier)
         files = contents.build_node_bundles(cluster, request.now, expiry, release)
         with _create_tree(folder, files):
             _replace_files(edits)
@@ -140,7 +142,7 @@ def _read_earlier_wheels(directory: Path) -> Files:
         update = _UPDATE_FOLDER.fullmatch(wheel.relative_to(directory).parts[0])
         return int(update[1]) if update else 0, wheel.stat().st_mtime
 
-    found = _find_in_node_bundles(directory, "holdfast_locks-*.whl")
+    found = _find_in_node_bundles(directory, _OWN_WHEELS)
     if not found:
         return {}
     newest = max(found, key=rank_by_age)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import http.server
+import secrets
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -9,6 +12,7 @@ import pytest
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.bundles.files.installer import ask_cluster
 from holdfast_coordinator.bundles.files.installer.ask_cluster import Node
+from holdfast_coordinator.local_cluster import find_free_ports
 
 READY = Node(True, None)
 NO_LEADER = Node(True, "no leader")
@@ -80,6 +84,33 @@ def test_node_that_listens_on_all_interfaces_is_asked_at_its_raft_host():
     assert ask_cluster.find_url("https://0.0.0.0:1", "b.example:2") == "https://b.example:1"
     assert ask_cluster.find_url("http://[::]:1", "[2001:db8::3]:2") == "http://[2001:db8::3]:1"
     assert ask_cluster.find_url("https://a.example:1", "b.example:2") == "https://a.example:1"
+
+
+@pytest.mark.parametrize("answers_at", ["listening", "announced"])
+def test_own_node_is_asked_where_it_listens_and_else_where_it_is_announced(
+    tmp_path, monkeypatch, answers_at
+):
+    class Ready(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b"{}")
+
+    raft, closed = find_free_ports(2)
+    with http.server.HTTPServer(("127.0.0.1", 0), Ready) as server:
+        ports = {"listening": closed, "announced": closed, answers_at: server.server_port}
+        node = f"{{name: n1, http: '127.0.0.1:{ports['announced']}', raft: '127.0.0.1:{raft}'}}"
+        (tmp_path / "cluster.yml").write_text(f"cluster: test\ndata_dir: data\nnodes: [{node}]")
+        (tmp_path / "cluster.secret").write_text(secrets.token_hex(32))
+        (tmp_path / "backup.token").write_text("token")
+        (tmp_path / "backup.env").touch()
+        monkeypatch.setenv("HOLDFAST_LISTEN", f"http=127.0.0.1:{ports['listening']}")
+        cluster = ask_cluster.Cluster("n1", tmp_path, tmp_path)
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            assert ask_cluster.ask_readiness(cluster, "n1") == "ready"
+        finally:
+            server.shutdown()
 
 
 @pytest.mark.parametrize(

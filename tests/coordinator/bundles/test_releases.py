@@ -63,6 +63,23 @@ def test_renewal_keeps_the_release_of_the_last_bundles_whatever_their_file_times
     assert read_release(bundles / "update-11/n3") == ("0.4.0", "inherited")
 
 
+def test_next_step_has_downgrade_only_for_a_wheel_that_is_older_than_an_earlier_bundle(
+    bundles, tmp_path
+):
+    def renew(version=None):
+        options = () if version is None else ("--wheel", write_wheel(tmp_path, version))
+        return run("init", "--renew", "--directory", bundles, *options).stdout
+
+    first = renew("0.6.0")
+    assert "install.sh\n" in first
+    assert "To take a newer node back to that release, add: --downgrade" in first
+    for version in ("10.0.0rc1", "10.0.0", "10.0.0"):
+        assert "--downgrade" not in renew(version)
+    for version in ("10.0.0rc1", "9.0.0", "9.0.0"):
+        assert "n1/install.sh --downgrade\n" in renew(version)
+    assert "--downgrade" not in renew()
+
+
 def test_damaged_wheel_of_the_last_bundles_is_named(bundles):
     write_wheel(bundles / "n1", "0.5.0").write_text("cut short")
     result = run("init", "--renew", "--directory", bundles)
@@ -99,7 +116,8 @@ def test_versions_are_compared_in_the_order_of_their_release():
         ("0.5.0", {"too_old": "yes"}, "upgrade"),
         ("0.5.0", {"is_damaged": "yes"}, "upgrade"),
         ("0.5.0", {"is_damaged": "yes", "wheel": ""}, "keep"),
-        ("0.6.0", {"wheel_origin": "given"}, "keep"),
+        ("0.6.0", {}, "keep"),
+        ("0.6.0", {"wheel_origin": "given"}, "replace"),
         ("0.6.0", {"is_damaged": "yes"}, "repair"),
         ("0.10.0", {"wheel_origin": "given"}, "keep"),
         ("0.10.0", {"is_damaged": "yes", "restore": "-"}, "keep"),
@@ -164,6 +182,38 @@ def test_switch_converts_an_earlier_installation_and_keeps_one_former_release(tm
     assert switch("0.7.0") == []
     assert {each.name for each in prefix.glob("releases/*")} == {"0.6.0-abcdef", "0.7.0-abcdef"}
     assert (prefix / "upload.sh").exists()
+
+
+def test_release_is_kept_only_while_its_record_names_the_bundles_build(tmp_path):
+    """The interpreter stands in for venv and pip, and like the pip of Debian 12 records no checksum of the wheel."""
+    prefix, wheel = tmp_path / "opt", tmp_path / "holdfast_locks-0.6.0-py3-none-any.whl"
+    metadata = "lib/python3/site-packages/holdfast_locks-0.6.0.dist-info"
+    python = tmp_path / "python"
+    python.write_text(
+        f'#!/bin/sh\nif [ "$3" = venv ]; then mkdir -p "$4/bin" "$4/{metadata}"; cp "$0" "$4/bin"; '
+        f'cp {wheel.name} "$4/{metadata}/RECORD"; fi'
+    )
+    python.chmod(0o755)
+
+    def install(build, origin="given"):
+        wheel.write_text(build)
+        script = """
+            cd "$bundle"; run_as_service() { :; }; check_release() { :; }; sync() { :; }
+            prepare_release; [ -z "$new_release" ] || switch_release; echo "$change"
+        """
+        return call(script, bundle=tmp_path, prefix=prefix, PYTHON=python, wheel_origin=origin)
+
+    assert install("first").endswith("install")
+    assert install("first") == install("first", "inherited") == "keep"
+    assert "keeping the machine's build" in install("fixed", "inherited")
+    assert install("fixed").endswith("replace")
+    assert install("fixed") == "keep"
+
+    (prefix / metadata / "RECORD").write_text("installed with pip")
+    assert install("fixed").endswith("replace")
+    (prefix / "current/build.sha256").unlink()
+    assert install("fixed", "inherited") == "keep"
+    assert install("fixed").endswith("replace")
 
 
 def test_changed_or_missing_file_is_damage_only_in_a_package_that_the_server_uses(tmp_path):

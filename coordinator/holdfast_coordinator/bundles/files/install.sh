@@ -21,7 +21,7 @@ fail() { printf 'install.sh: %s\n' "$1" >&2; exit "${2:-1}"; }
 say() { printf '%s\n' "$1" 2> /dev/null || true; }
 warn() { say "install.sh: warning: $1" >&2; }
 
-root=${DESTDIR:-} replace= restore= downgrade= allow_outage=
+root=${DESTDIR:-} replace= restore= downgrade= allow_outage= lacks_user=
 while [ $# -gt 0 ]; do
   case $1 in
     --root) [ -n "${2:-}" ] || fail "--root needs a folder" 2; root=$2; shift ;;
@@ -59,7 +59,7 @@ program=$prefix/bin/holdfast
 read -r node issued_at base wheel_origin < manifest
 files=$(sed '1d; s/.* //' manifest)
 for file in $files constraints.txt installer/files.sh installer/releases.sh installer/service.sh installer/trial.sh \
-  installer/ask_cluster.py installer/check_release.py; do
+  installer/ask_cluster.py installer/check_addresses.py installer/check_release.py; do
   [ -s "$file" ] || fail "$PWD/$file is missing or empty; copy the whole bundle"
 done
 . ./installer/files.sh
@@ -99,11 +99,21 @@ exec 9> /run/holdfast-install.lock
 flock --nonblock 9 || fail "another install.sh is running on this machine; try again when it has finished"
 trap 'remove_trial; remove_unused_releases' EXIT
 trap 'exit 1' HUP INT PIPE TERM
-systemd-sysusers - < holdfast.sysusers
 
 # First prepare and check. A failure here leaves the node, its files and its release as they were.
+id holdfast > /dev/null 2>&1 || lacks_user=yes
 set_up_trial
 prepare_release < /dev/null   # standard input may be the backup
+check_addresses
+
+# Only the right machine gets the users. If the trial has had to do without them, it is repeated.
+systemd-sysusers - < holdfast.sysusers
+if [ -n "$lacks_user" ]; then
+  lacks_user=
+  set_up_trial
+  check_interpreter
+  check_new_release
+fi
 check_configuration
 if [ -z "$restore" ]; then
   check_format_level

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from holdfast import __version__
 from holdfast.cli import exit_codes
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line
@@ -19,6 +20,7 @@ from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_err
 
 if TYPE_CHECKING:
     from holdfast_coordinator.bundles.directory import Written
+    from holdfast_coordinator.bundles.release import Release
 
 CLUSTER_NAME_DEFAULT: Final = "holdfast"
 CERTIFICATE_DAYS_DEFAULT: Final = 365
@@ -182,13 +184,7 @@ def _list_first_steps(written: Written) -> list[str]:
 
 
 def _list_update_steps(written: Written) -> list[str]:
-    steps = ["Next:", _format_install_step(written)]
-    if written.release.is_given:
-        steps.append(
-            f"   Take one machine after the other: the script upgrades an older node to Holdfast {written.release.version}."
-        )
-    elif not written.release.wheels:
-        steps.append(_WHEEL_STEP)
+    steps = ["Next:", _format_install_step(written), *_explain_release(written.release)]
     if not (written.operator / FOUNDING_RECORD_FILE).exists():
         steps.append(
             f"   Only if this cluster has never run: {_format_source_command(written)} && holdfast found"
@@ -206,8 +202,23 @@ def _list_update_steps(written: Written) -> list[str]:
     ]
 
 
+def _explain_release(release: Release) -> list[str]:
+    """Return the lines that say what install.sh does with the release of renewed bundles."""
+    if not release.is_given:
+        return [] if release.wheels else [_WHEEL_STEP]
+    in_turn = "   Take one machine after the other: the script"
+    if release.goes_back:
+        return [f"{in_turn} takes a newer node back to Holdfast {release.version}."]
+    lines = [f"{in_turn} upgrades an older node to Holdfast {release.version}."]
+    # The bundles do not show an upgrade that was made with pip.
+    if release.is_older_than(__version__):
+        lines.append("   To take a newer node back to that release, add: --downgrade")
+    return lines
+
+
 def _format_install_step(written: Written) -> str:
-    return f"1. Copy each node's folder to its machine, and run there: sudo sh {written.nodes[0].name}/install.sh"
+    option = " --downgrade" if written.release.goes_back else ""
+    return f"1. Copy each node's folder to its machine, and run there: sudo sh {written.nodes[0].name}/install.sh{option}"
 
 
 def _format_source_command(written: Written) -> str:

@@ -5,6 +5,8 @@
 The last two arguments are folders like /etc/holdfast. The nodes are asked with the credentials of the scheduled backups.
 The program runs with the release that the node will get, which may be older than the bundle. So it uses only what
 every release since 0.2.0 has.
+
+If HOLDFAST_LISTEN is set, NODE is first asked where it listens, because a machine behind NAT may not reach its own public address.
 """
 
 from __future__ import annotations
@@ -12,12 +14,14 @@ from __future__ import annotations
 import http.client
 import importlib
 import json
+import os
 import re
+import socket
 import ssl
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
@@ -61,15 +65,20 @@ class Node:
 
 
 class Cluster:
-    """The nodes of the configuration in the folder `new_files`, and the means to ask them."""
+    """The nodes of the configuration in the folder `new_files`, and the means to ask them from the machine of `name`."""
 
-    def __init__(self, new_files: Path, installed_files: Path) -> None:
-        secret = {"HOLDFAST_SECRET_FILE": str(new_files / "cluster.secret")}
-        self.config = config.load(new_files / "cluster.yml", secret)
+    def __init__(self, name: str, new_files: Path, installed_files: Path) -> None:
+        environ = {
+            "HOLDFAST_SECRET_FILE": str(new_files / "cluster.secret"),
+            "HOLDFAST_LISTEN": os.environ.get("HOLDFAST_LISTEN", ""),
+        }
+        self.config = config.load(new_files / "cluster.yml", environ)
         self.urls = {
             each.name: find_url(self.config.http_url(each), str(each.raft))
             for each in self.config.nodes
         }
+        shortcut = _find_shortcut(self.config, name)
+        self._shortcuts = {url: shortcut for each, url in self.urls.items() if each == name}
         # While a token or an authority is being replaced, some nodes know only the installed one.
         folders = (installed_files, new_files)
         tokens = (folder / "backup.token" for folder in folders)
@@ -102,7 +111,7 @@ class Cluster:
 
     def fetch_node(self, url: str) -> Node:
         """Ask the node at `url` whether it is ready, and for its report."""
-        status, body = _get(url, "/readyz", self._probe_tls, {})
+        status, body = self._get(url, "/readyz", self._probe_tls, {})
         if status is None:
             return Node(False, body["detail"])
         reason = None if status == HTTPStatus.OK else body.get("detail", f"status {status}")
@@ -114,10 +123,57 @@ class Cluster:
     def _fetch(self, url: str, path: str) -> dict[str, Any]:
         """Return the body of an authenticated request. After a failure, it has only the reason, as `detail`."""
         for token in self._tokens:
-            status, body = _get(url, path, self._tls, {"Authorization": f"Bearer {token}"})
+            status, body = self._get(url, path, self._tls, {"Authorization": f"Bearer {token}"})
             if status == HTTPStatus.OK:
                 return body
         return {"detail": body.get("detail", f"status {status}")}
+
+    def _get(
+        self, url: str, path: str, tls: ssl.SSLContext, headers: Mapping[str, str]
+    ) -> tuple[int | None, dict[str, Any]]:
+        """Return a response's status and body. Without a response, the status is None and the body's `detail` says why."""
+        try:
+            with closing(_Connection(url, self._shortcuts.get(url), tls)) as connection:
+                connection.request("GET", path, headers={"Accept": "application/json", **headers})
+                response = connection.getresponse()
+                return response.status, json.load(response)
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            return None, {"detail": f"no answer from {url}: {error}"}
+
+
+class _Connection(http.client.HTTPConnection):
+    """A connection to the node of `url`, through `shortcut` if that is open. The certificate must have the host of `url`."""
+
+    def __init__(self, url: str, shortcut: tuple[str, int] | None, tls: ssl.SSLContext) -> None:
+        address = urlsplit(url)
+        super().__init__(address.netloc)
+        self._shortcut = shortcut
+        self._tls = tls if address.scheme == "https" else None
+
+    def connect(self) -> None:
+        """Open the socket."""
+        self.sock = self._open_socket()
+        if self._tls is not None:
+            self.sock = self._tls.wrap_socket(self.sock, server_hostname=self.host)
+
+    def _open_socket(self) -> socket.socket:
+        if self._shortcut is not None:
+            # A node that was started before HOLDFAST_LISTEN was set still listens on its announced address.
+            with suppress(OSError):
+                return socket.create_connection(self._shortcut, REQUEST_SECONDS)
+        return socket.create_connection((self.host, self.port), REQUEST_SECONDS)
+
+
+def _find_shortcut(loaded: config.ClusterConfig, name: str) -> tuple[str, int] | None:
+    """Return where this machine reaches its node `name`, or None if that is the announced address."""
+    if not hasattr(loaded, "listening_node"):  # releases before 0.7.0
+        return None
+    address = loaded.listening_node(name).http
+    if address == loaded.node(name).http:
+        return None
+    if address.is_unspecified:
+        return "::1" if ":" in address.host else "127.0.0.1", address.port
+    return address.host, address.port
 
 
 def find_url(http_url: str, raft_address: str) -> str:
@@ -139,25 +195,6 @@ def _create_tls_context(settings: Mapping[str, str]) -> ssl.SSLContext:
     if certificate:
         context.load_cert_chain(certificate, settings.get("HOLDFAST_KEY_FILE"))
     return context
-
-
-def _get(
-    url: str, path: str, tls: ssl.SSLContext, headers: Mapping[str, str]
-) -> tuple[int | None, dict[str, Any]]:
-    """Return a response's status and body. Without a response, the status is None and the body's `detail` says why."""
-    address = urlsplit(url)
-    connection = http.client.HTTPConnection(address.netloc, timeout=REQUEST_SECONDS)
-    if address.scheme == "https":
-        connection = http.client.HTTPSConnection(
-            address.netloc, timeout=REQUEST_SECONDS, context=tls
-        )
-    try:
-        with closing(connection):
-            connection.request("GET", path, headers={"Accept": "application/json", **headers})
-            response = connection.getresponse()
-            return response.status, json.load(response)
-    except (OSError, http.client.HTTPException, ValueError) as error:
-        return None, {"detail": f"no answer from {url}: {error}"}
 
 
 def _poll(seconds: float) -> Iterator[float]:
@@ -295,7 +332,7 @@ QUESTIONS: Final = {
 def main(question: str, name: str, new_files: str, installed_files: str) -> None:
     """Print the answer to `question` about the node `name`."""
     try:
-        answer = QUESTIONS[question](Cluster(Path(new_files), Path(installed_files)), name)
+        answer = QUESTIONS[question](Cluster(name, Path(new_files), Path(installed_files)), name)
     except (config.ConfigError, OSError, ValueError) as error:
         sys.exit(f"the cluster could not be asked: {error}")
     sys.stdout.write(f"{answer}\n")

@@ -1,5 +1,5 @@
 # A part of install.sh: compares the files of the bundle with those of the machine, and installs them.
-# It reads $root, $etc, $records, $files, $base, $issued_at and $incarnation.
+# It reads $root, $etc, $records, $files, $base, $issued_at, $incarnation and $lacks_user.
 
 target_of() {
   case $1 in
@@ -50,7 +50,7 @@ protect() {
     *.key) mode=600 owner=holdfast:holdfast ;;
     *) mode=644 owner=root:root ;;
   esac
-  [ -n "$root" ] || chown "$owner" "$2"
+  [ -n "$root" ] || [ -n "$lacks_user" ] || chown "$owner" "$2"
   chmod "$mode" "$2"
 }
 

@@ -31,6 +31,9 @@ was_set_up() {
   [ -n "$(record_of "$node.pem")" ] && [ "$(ask_cluster membership)" = joined ]
 }
 
+# Succeeds if this is known to be the node's machine. A running unit counts even if its first installation was interrupted.
+lives_here() { systemctl --quiet is-active "$unit" || was_set_up; }
+
 # Prints what becomes of the node: start, restart, reload or leave.
 choose_action() {
   case $(read_property ActiveState)/$(read_property Result) in
@@ -90,7 +93,7 @@ explain_failed_start() {
   [ -n "$is_first_start" ] ||
     fail "$node did not start with Holdfast $version. Change no other machine, and see: journalctl -u $unit. docs/operations/upgrading.md says how to go back"
   systemctl stop "$unit"
-  fail "$node did not start. Is this its machine? See: journalctl -u $unit"
+  fail "$node did not start. See: journalctl -u $unit"
 }
 
 schedule_backups() {

@@ -1,0 +1,114 @@
+"""Tests of the check by which install.sh recognizes the bundle of another machine. Addresses are bound, but never connected to."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+
+from holdfast_coordinator.bundles.files.installer import check_addresses
+from holdfast_coordinator.config import INSECURE
+from holdfast_coordinator.local_cluster import find_free_ports
+
+HERE = "127.0.0.1"
+ELSEWHERE = "192.0.2.1"
+WILDCARD = "0.0.0.0"  # noqa: S104 - bound for a moment, without listening
+
+
+@pytest.fixture
+def ports():
+    return find_free_ports(4)
+
+
+@pytest.fixture
+def write_files(tmp_path, ports, monkeypatch):
+    """Return a function that writes a folder with n1 on the given host, and n2 with the same ports or with others."""
+    monkeypatch.delenv("HOLDFAST_LISTEN", raising=False)
+
+    def write(host, *, folder="new", shares_ports=True):
+        n2_ports = ports[:2] if shares_ports else ports[2:]
+        lines = ["cluster: test", "data_dir: data", f"insecure: {INSECURE}", "nodes:"]
+        for name, at, (http, raft) in (("n1", host, ports[:2]), ("n2", "192.0.2.2", n2_ports)):
+            lines.append(f"  - {{name: {name}, http: '{at}:{http}', raft: '{at}:{raft}'}}")
+        (tmp_path / folder / "neighbours").mkdir(parents=True)
+        (tmp_path / folder / "cluster.yml").write_text("\n".join(lines))
+        return tmp_path / folder
+
+    return write
+
+
+def find_refusal(*folders):
+    """Return the message with which n1 is refused, or None."""
+    try:
+        check_addresses.main("n1", *map(str, folders))
+    except SystemExit as refusal:
+        return refusal.code
+    return None
+
+
+@pytest.mark.parametrize("host", [HERE, "localhost"])
+def test_new_node_with_an_address_of_this_machine_is_accepted(write_files, host):
+    assert find_refusal(write_files(host)) is None
+
+
+def test_new_node_with_a_foreign_address_is_refused_until_it_listens_here(write_files, monkeypatch):
+    files = write_files(ELSEWHERE)
+    assert "echo HOLDFAST_LISTEN=0.0.0.0 >> /etc/holdfast/holdfast.env" in find_refusal(files)
+    monkeypatch.setenv("HOLDFAST_LISTEN", "192.0.2.9")
+    assert "correct HOLDFAST_LISTEN=192.0.2.9" in find_refusal(files)
+    monkeypatch.setenv("HOLDFAST_LISTEN", HERE)
+    assert find_refusal(files) is None
+
+
+def test_name_that_does_not_resolve_refuses_only_a_new_node(write_files, monkeypatch, capsys):
+    def resolve(*_, **__):
+        raise socket.gaierror(socket.EAI_NONAME, "unknown name")
+
+    files = write_files("a.example")
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    assert "(unknown name)" in find_refusal(files)
+    assert find_refusal(files, files) is None
+    assert "warning: n1 cannot start until" in capsys.readouterr().err
+
+
+def test_known_node_may_lack_its_present_address_but_not_a_new_one(write_files, capsys):
+    floating, local = write_files(ELSEWHERE), write_files(HERE, folder="installed")
+    assert find_refusal(floating, floating) is None
+    assert f"until this machine has the address {ELSEWHERE}" in capsys.readouterr().err
+    assert "not an address of this machine" in find_refusal(floating, local)
+    assert find_refusal(local, floating) is None
+
+
+def test_port_in_use_refuses_only_a_new_node(write_files, ports):
+    files = write_files(HERE)
+    with socket.create_server((HERE, ports[1])):
+        assert "another node or program listens there" in find_refusal(files)
+        assert find_refusal(files, files) is None
+
+
+@pytest.mark.parametrize(
+    ("shares_ports", "neighbour", "is_refused"),
+    [
+        (True, WILDCARD, True),
+        (True, HERE, True),
+        (False, WILDCARD, False),
+        (True, "127.0.0.2", False),
+        (True, "http=0.0.0.0:1,raft=0.0.0.0:2", False),
+    ],
+)
+def test_new_node_does_not_get_the_ports_of_a_stopped_neighbour(
+    write_files, monkeypatch, shares_ports, neighbour, is_refused
+):
+    files = write_files(ELSEWHERE, shares_ports=shares_ports)
+    (files / "neighbours/n2").write_text(f"{neighbour}\n")
+    monkeypatch.setenv("HOLDFAST_LISTEN", HERE)
+    refusal = find_refusal(files)
+    assert "the machine of n2" in refusal if is_refused else refusal is None
+
+
+def test_node_behind_nat_gets_no_release_that_ignores_its_setting(write_files, monkeypatch):
+    monkeypatch.setattr(check_addresses, "KNOWS_VARIABLE", False)
+    monkeypatch.setenv("HOLDFAST_LISTEN", HERE)
+    behind_nat, direct = write_files(ELSEWHERE), write_files(HERE, folder="direct")
+    assert "ignores HOLDFAST_LISTEN" in find_refusal(behind_nat, behind_nat)
+    assert find_refusal(direct, direct) is None
