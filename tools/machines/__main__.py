@@ -3,7 +3,7 @@
     make machines
     make machines ARGS="--base /var/tmp/debian"
 
-It needs root, Linux 5.14 or later, debootstrap, a Debian mirror and a package index. It changes no setting of the host, and
+It needs root, Linux 5.14 or later, debootstrap, nft, a Debian mirror and a package index. It changes no setting of the host, and
 removes all that it created, except the folder of --base. The machines share the host's kernel, and are no security boundary.
 
 The exit code is 0 if every stage passed, 1 if one failed, 2 if the host lacks something, and 130 after an interruption.

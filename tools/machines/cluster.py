@@ -12,7 +12,7 @@ from long_runs import CheckFailed, log, require
 
 from machines.commands import Manual
 from machines.host import wait_until
-from machines.machine import Machine
+from machines.machine import BEHIND_NAT, Machine
 from machines.software import Release
 
 CLONE: Final = "/share/clone"
@@ -28,6 +28,14 @@ def require_text(output: str, *texts: str) -> None:
         if text not in output:
             raise CheckFailed(f"`{text}` is missing from this output:\n{output}")
         log(f"ok: the output has `{text}`")
+
+
+def find_bundles(output: str) -> str:
+    """Return the folder of the new bundles from the output of `holdfast init`."""
+    match = re.search(r"^Wrote (\S+),", output, re.MULTILINE)
+    if match is None:
+        raise CheckFailed(f"`holdfast init` named no folder:\n{output}")
+    return match[1]
 
 
 def _show(machine: Machine, script: str) -> None:
@@ -61,11 +69,7 @@ class Operator:
 
     def write_bundles(self, script: str = "holdfast init --renew") -> str:
         """Run commands that include `holdfast init`, and return the folder of the new bundles."""
-        output = self.run(script)
-        match = re.search(r"^Wrote (\S+),", output, re.MULTILINE)
-        if match is None:
-            raise CheckFailed(f"`holdfast init` named no folder:\n{output}")
-        return match[1]
+        return find_bundles(self.run(script))
 
     def write_bundles_aside(self, command: str) -> str:
         """Renew a copy of the bundles with `command`, so that later renewals do not inherit its wheel."""
@@ -134,14 +138,15 @@ class Node:
         )
 
     def _build_request(self, path: str) -> str:
+        shortcut = "--connect-to ::127.0.0.1: " if self.machine.name == BEHIND_NAT else ""
         return (
-            f'{LOG_IN}; curl -fsS --max-time 10 --cacert "$HOLDFAST_CA_FILE" '
+            f'{LOG_IN}; curl -fsS {shortcut}--max-time 10 --cacert "$HOLDFAST_CA_FILE" '
             f'--oauth2-bearer "$(cat "$HOLDFAST_BEARER_FILE")" https://{self.machine.name}.example:7601{path}'
         )
 
 
 class Cluster:
-    """Three nodes, a spare machine, and their operator with the manual."""
+    """Three nodes, a spare machine behind NAT, and their operator with the manual."""
 
     def __init__(self, machines: dict[str, Machine], manual: Manual) -> None:
         self.manual = manual
@@ -149,7 +154,7 @@ class Cluster:
         self.n1 = Node("n1", machines["a"])
         self.n2 = Node("n2", machines["b"])
         self.n3 = Node("n3", machines["c"])
-        self.spare = machines["d"]
+        self.spare = machines[BEHIND_NAT]
 
     @property
     def nodes(self) -> tuple[Node, ...]:

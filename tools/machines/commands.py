@@ -57,6 +57,9 @@ class Manual:
         self.write_bundles = section.find_line("holdfast init")
         self.install = section.find_line("install.sh")
         self.found = section.find_line("holdfast found")
+        self.listen_behind_nat = Section(pages / "deployment.md", "Behind NAT").find_block(
+            "HOLDFAST_LISTEN"
+        )
 
         upgrading = pages / "upgrading.md"
         section = Section(upgrading, "Steps")

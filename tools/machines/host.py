@@ -21,7 +21,7 @@ COMMAND_SECONDS_MAX: Final = 1800
 WAIT_SECONDS_MAX: Final = 120
 POLL_SECONDS: Final = 0.3
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-PROGRAMS: Final = ("git", "ip", "nsenter", "pivot_root", "setpriv", "unshare")
+PROGRAMS: Final = ("git", "ip", "nft", "nsenter", "pivot_root", "setpriv", "unshare")
 GROUP_MOUNTS: Final = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"))
 """Where the unified and the hybrid layout mount version 2 of control groups. The machines use no other hierarchy."""
 

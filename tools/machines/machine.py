@@ -5,10 +5,12 @@ A machine is a set of namespaces on the host's kernel. Its disk is an overlay on
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +26,17 @@ ADDRESSES: Final = {
     "operator": "10.77.0.5",
 }
 """The machines, which know each other as NAME.example."""
+BEHIND_NAT: Final = "d"
+"""This machine's address belongs to a router, which forwards every port to it, but not the machine's own connections."""
+PRIVATE_ADDRESS: Final = "10.78.0.2"
+ROUTER_ADDRESS: Final = "10.78.0.1"
+NAT_RULES: Final = f"""
+    add table ip nat
+    add chain ip nat inward {{ type nat hook prerouting priority -100; }}
+    add chain ip nat outward {{ type nat hook postrouting priority 100; }}
+    add rule ip nat inward iifname eth0 dnat to {PRIVATE_ADDRESS}
+    add rule ip nat outward oifname eth0 snat to {ADDRESSES[BEHIND_NAT]}
+"""
 BOOT_SCRIPT: Final = Path(__file__).with_name("boot.sh")
 NAMESPACES: Final = ("--mount", "--uts", "--ipc", "--pid", "--cgroup")
 ENVIRONMENT: Final = ("HOME=/root", "LANG=C.UTF-8", "PATH=/usr/local/bin:/usr/sbin:/usr/bin")
@@ -69,6 +82,15 @@ class Machine:
         log(f"{self.name}: is lost")
         self._require_system().kill()
         shutil.rmtree(self._disk)
+
+    @contextlib.contextmanager
+    def remove_address(self) -> Iterator[None]:
+        """Take the machine's address away during the block, as if it had floated to another machine."""
+        command = ("ip", "-n", self._network_namespace, "address")
+        address = (f"{ADDRESSES[self.name]}/24", "dev", "eth0")
+        self._host.run(*command, "delete", *address)
+        yield
+        self._host.run(*command, "add", *address)
 
     def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
         """Run shell commands as root in /root, up to the first one that fails."""
@@ -194,5 +216,25 @@ def create_machines(host: Host, base: Path) -> dict[str, Machine]:
         )
         host.run("ip", "-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
         host.run("ip", "-n", namespace, "link", "set", "eth0", "up")
+        if name == BEHIND_NAT:
+            namespace = _add_private_network(host, router=namespace)
         machines[name] = Machine(name, host, base, namespace)
     return machines
+
+
+def _add_private_network(host: Host, router: str) -> str:
+    """Make the namespace `router` translate its address for a new namespace, and return the name of that."""
+    private = host.add_namespace("private")
+    host.run(
+        *("ip", "-n", router, "link", "add", "inside", "up"),
+        *("type", "veth", "peer", "name", "eth0", "netns", private),
+    )
+    host.run("ip", "-n", router, "address", "add", f"{ROUTER_ADDRESS}/24", "dev", "inside")
+    host.run("ip", "-n", router, "link", "set", "lo", "up")
+    host.run("ip", "-n", private, "address", "add", f"{PRIVATE_ADDRESS}/24", "dev", "eth0")
+    host.run("ip", "-n", private, "link", "set", "eth0", "up")
+    host.run("ip", "-n", private, "route", "add", "default", "via", ROUTER_ADDRESS)
+    in_router = ("nsenter", f"--net=/run/netns/{router}")
+    host.run(*in_router, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
+    host.run(*in_router, "nft", NAT_RULES)
+    return private

@@ -10,7 +10,17 @@ from typing import Final
 from long_runs import CheckFailed, log, require
 
 from machines import workers
-from machines.cluster import BUNDLES, CLONE, CONFIG, LOG_IN, Cluster, Node, require_text
+from machines.cluster import (
+    BUNDLES,
+    CLONE,
+    CONFIG,
+    LOG_IN,
+    Cluster,
+    Node,
+    find_bundles,
+    require_text,
+)
+from machines.machine import Machine
 from machines.software import NEW, OLD
 
 RENEW_WITH_WHEEL: Final = "holdfast init --renew --wheel"
@@ -18,6 +28,11 @@ RENEW_WITH_OLD: Final = f"{RENEW_WITH_WHEEL} dist/{OLD.wheel_name}"
 RENEW_WITH_NEW: Final = f"{RENEW_WITH_WHEEL} dist/{NEW.wheel_name}"
 HAS_NEW_LEVEL: Final = NEW.level > OLD.level
 """Without a new format level, the old release can serve the upgraded cluster's data, so install.sh accepts it."""
+DESCRIBE_INSTALLATION: Final = """
+    grep holdfast /etc/passwd /etc/group || true
+    find /etc/holdfast* /etc/systemd/system /etc/sysusers.d /usr/local/bin -printf '%p %i %l\\n' 2> /dev/null || true
+    find /opt /var/lib/holdfast* -maxdepth 3 -path '/var/lib/*/*' -prune -o -printf '%p %l\\n' 2> /dev/null || true
+"""
 
 
 def install_old_release(cluster: Cluster) -> None:
@@ -68,7 +83,9 @@ def upgrade_with_pinned_level(cluster: Cluster) -> None:
 
 
 def go_back(cluster: Cluster) -> None:
-    bundles = cluster.operator.write_bundles(cluster.manual.prepare_downgrade)
+    output = cluster.operator.run(cluster.manual.prepare_downgrade)
+    require_text(output, "install.sh --downgrade")
+    bundles = find_bundles(output)
     for node in cluster.nodes:
         node.install(bundles, cluster.manual.downgrade)
         node.require_serving(OLD)
@@ -90,6 +107,13 @@ def refuse_bad_bundles(cluster: Cluster) -> None:
 
     cluster.n1.control("restart")  # shows that the installed files are intact too
     cluster.wait_for_state(OLD, OLD.level)
+
+
+def refuse_bundle_of_another_machine(cluster: Cluster) -> None:
+    bundles = cluster.operator.write_bundles_aside(RENEW_WITH_NEW)
+    output = _fail_on_machine(cluster.n1.machine, "n2", bundles, cluster.manual.upgrade)
+    require_text(output, "not an address of this machine")
+    cluster.n1.require_serving(OLD)
 
 
 def upgrade_while_one_node_is_stopped(cluster: Cluster) -> None:
@@ -134,6 +158,10 @@ def renew_from_bundles_with_old_release(cluster: Cluster) -> None:
     output = _renew_certificates(cluster, cluster.n1, bundles)
     require_text(output, f"warning: keeping Holdfast {NEW.version}", "--downgrade")
 
+    if HAS_NEW_LEVEL:
+        output = cluster.n1.fail_to_install(bundles, cluster.manual.downgrade)
+        require_text(output, f"format level {NEW.level}", "cannot go back")
+
     old_command = f"{workers.OLD_ENVIRONMENT}/bin/holdfast init --renew"
     _renew_certificates(cluster, cluster.n1, cluster.operator.write_bundles_aside(old_command))
 
@@ -162,23 +190,63 @@ def replace_machine(cluster: Cluster) -> None:
     )
     operator.add_setting("epoch: 1")
 
-    if HAS_NEW_LEVEL:
-        bundles = operator.write_bundles_aside(RENEW_WITH_OLD)
-        output = cluster.n3.fail_to_install(bundles, cluster.manual.install)
-        require_text(output, f"format level {NEW.level}", RENEW_WITH_WHEEL)
-
     bundles = operator.write_bundles()
+    output = _fail_on_machine(cluster.spare, "n3", bundles, cluster.manual.install)
+    require_text(output, "behind NAT", "HOLDFAST_LISTEN=0.0.0.0")
+    cluster.n3.follow(cluster.manual.listen_behind_nat)
     for node in cluster.nodes:
         node.install(bundles, cluster.manual.install)
     operator.run(f"{LOG_IN}; cd {BUNDLES}/operator\n{cluster.manual.replace_n3}")
     cluster.wait_for_state(NEW, NEW.level)
 
 
-def back_up(cluster: Cluster) -> None:
-    cluster.n1.follow("systemctl start holdfast-backup")
-    cluster.n1.follow(
-        'for file in /var/lib/holdfast-backup/*.backup; do holdfast backup verify "$file"; done'
+def refuse_mistakes_behind_nat(cluster: Cluster) -> None:
+    """On a wildcard address, the ports show that a bundle is another node's, also while the machine's own node is stopped."""
+    bundles = cluster.operator.write_bundles_aside(RENEW_WITH_OLD)
+    output = _fail_on_machine(cluster.spare, "n3", bundles, cluster.manual.downgrade)
+    require_text(output, "ignores HOLDFAST_LISTEN")
+
+    bundles = cluster.operator.write_bundles()
+    cluster.n3.control("stop")
+    output = _fail_on_machine(cluster.spare, "n1", bundles, cluster.manual.install)
+    require_text(output, "this is the machine of n3")
+    cluster.n3.control("start")
+    cluster.wait_for_state(NEW, NEW.level)
+
+
+def install_rebuilt_wheel(cluster: Cluster) -> None:
+    """Install another build of the same version, on n2 while its address is absent."""
+    bundles = cluster.operator.write_bundles(
+        f"cp -r /share/{NEW.version} rebuilt\n"
+        "echo 'BUILD = \"rebuilt\"' >> rebuilt/client/holdfast/_version.py\n"
+        "pip wheel --no-deps --wheel-dir rebuilt ./rebuilt\n"
+        f"{RENEW_WITH_WHEEL} rebuilt/{NEW.wheel_name}"
     )
+    cluster.n2.control("stop")
+    with cluster.n2.machine.remove_address():
+        output = cluster.n2.install(bundles, cluster.manual.upgrade)
+    require_text(output, "replaced Holdfast", "cannot start until this machine has the address")
+    cluster.n2.control("start")
+    cluster.n2.wait_until_ready()
+    for node in (cluster.n1, cluster.n3):
+        require_text(node.install(bundles, cluster.manual.upgrade), "replaced Holdfast", "is ready")
+
+    for node in cluster.nodes:
+        build = "from holdfast._version import BUILD; print(BUILD)"
+        require_text(node.follow(f"/opt/holdfast/bin/python -c '{build}'"), "rebuilt")
+        before = node.read_pid(), node.machine.run(DESCRIBE_INSTALLATION)
+        node.install(bundles, cluster.manual.upgrade)
+        after = node.read_pid(), node.machine.run(DESCRIBE_INSTALLATION)
+        require(after == before, f"a second run has changed nothing on {node.name}")
+    cluster.wait_for_state(NEW, NEW.level)
+
+
+def back_up(cluster: Cluster) -> None:
+    for node in (cluster.n1, cluster.n3):
+        node.follow("systemctl start holdfast-backup")
+        node.follow(
+            'for file in /var/lib/holdfast-backup/*.backup; do holdfast backup verify "$file"; done'
+        )
     cluster.operator.run(f"{LOG_IN}\n{cluster.manual.back_up}\n{cluster.manual.verify_backup}")
     cluster.operator.run("cp /backups/*.backup holdfast.backup")
 
@@ -191,6 +259,7 @@ def lose_all_machines_and_restore(cluster: Cluster) -> None:
     for node in cluster.nodes:
         node.machine.boot()
         node.machine.run(f"cp {CLONE}/holdfast.backup .")
+    cluster.n3.follow(cluster.manual.listen_behind_nat)
 
     if HAS_NEW_LEVEL:
         bundles = operator.write_bundles_aside(RENEW_WITH_OLD)
@@ -209,6 +278,19 @@ def lose_all_machines_and_restore(cluster: Cluster) -> None:
     operator.run(cluster.manual.doctor)
     require(_take_fence(cluster) > last_fence, "the fences have risen")
     workers.require_finished_keys(operator.machine)
+
+
+def _fail_on_machine(machine: Machine, name: str, bundles: str, command: str) -> str:
+    """Run the bundle of the node `name` on `machine`, which must refuse it and stay as it is. Return the output."""
+    before = machine.run(DESCRIBE_INSTALLATION)
+    output = Node(name, machine).fail_to_install(bundles, command)
+    after = machine.run(DESCRIBE_INSTALLATION)
+    changes = set(before.splitlines()) ^ set(after.splitlines())
+    require(
+        not changes,
+        f"the users, files and releases of {machine.name} are unchanged: {changes or 'yes'}",
+    )
+    return output
 
 
 def _renew_certificates(cluster: Cluster, node: Node, bundles: str) -> str:
@@ -231,6 +313,7 @@ STAGES_UNDER_LOAD: Final = (
     upgrade_with_pinned_level,
     go_back,
     refuse_bad_bundles,
+    refuse_bundle_of_another_machine,
     upgrade_while_one_node_is_stopped,
     let_level_rise,
     read_warnings_in_journal,
@@ -238,6 +321,8 @@ STAGES_UNDER_LOAD: Final = (
     repair_damaged_installation,
     reboot_machines,
     replace_machine,
+    refuse_mistakes_behind_nat,
+    install_rebuilt_wheel,
 )
 
 
