@@ -15,7 +15,9 @@ import holdfast
 from holdfast.cli import connection
 from holdfast.cli.app import command
 from holdfast.cli.layout import measure_text, wrap_line
+from holdfast.cli.run.lock_runner import describe_conflict
 from holdfast.results.parsing import parse_lock_page
+from holdfast.results.refusals import build_acquire_error
 from kit.command import run
 from kit.payments import STATES, Payment, leave_every_state
 from kit.terminal import Terminal
@@ -125,6 +127,13 @@ def test_ls_in_a_pipe_only_appends_the_number_of_several_holders(held_locks):
 def test_show_says_when_it_omits_holders(held_locks):
     assert "100,000 holders; the oldest 100 are shown" in run("show", "catalog").stderr
     assert run("show", "api").stderr == ""
+
+
+def test_refusal_does_not_understate_the_holders():
+    body = {"holders": [build_holder(n, "reader") for n in (1, 2)], "holder_count": 500}
+    error = build_acquire_error("held", body, ("k",))
+    assert str(error).endswith("(token 1) and 499 more")
+    assert "and by others" in describe_conflict("k", error)
 
 
 @pytest.mark.parametrize("width", [80, 120])

@@ -32,8 +32,9 @@ def build_acquire_error(
     problem = decode_response(body, ReceivedProblem)
     if code in HELD_CODES:
         holders = parse_holders(problem.holders or ())
+        blocker = _describe_blocker(code, holders, problem.holder_count or len(holders))
         return NotAcquired(
-            f"{describe_keys(keys)} was not acquired: {_describe_blocker(code, holders)}",
+            f"{describe_keys(keys)} was not acquired: {blocker}",
             keys=keys,
             code=code,
             holders=holders,
@@ -73,11 +74,11 @@ def describe_doubt(keys: tuple[str, ...], closed: Closure | None) -> str:
     return f"{closed.key!r} is in doubt: its last hold (token {closed.token}) {ended}"
 
 
-def _describe_blocker(code: str, holders: tuple[Holder, ...]) -> str:
+def _describe_blocker(code: str, holders: tuple[Holder, ...], holder_count: int) -> str:
     if code == Code.WAIT_TIMEOUT:
         return "it was not free before the wait ended"
     if not holders:
         return "other requests are waiting for it"
-    first, more = holders[0], len(holders) - 1
+    first, more = holders[0], holder_count - 1
     owner = f"session {first.session_ref}" if first.owner is None else repr(first.owner)
     return f"held by {owner} (token {first.token}){f' and {more} more' if more else ''}"

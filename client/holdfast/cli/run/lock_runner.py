@@ -384,4 +384,5 @@ def describe_conflict(key: str, error: holdfast.NotAcquired) -> str:
         return f"{key!r} was not acquired: {error.code}"
     holder = error.holders[0]
     owner = holder.owner or f"session {holder.session_ref or 'unknown'}"
-    return f"{key!r} is held by {owner} (token {holder.token}), for another {holder.remaining:.1f} s unless renewed"
+    others = ", and by others that `holdfast ls` counts" if len(error.holders) > 1 else ""
+    return f"{key!r} is held by {owner} (token {holder.token}), for another {holder.remaining:.1f} s unless renewed{others}"
