@@ -184,6 +184,10 @@ def test_switch_converts_an_earlier_installation_and_keeps_one_former_release(tm
     assert (prefix / "upload.sh").exists()
 
 
+def test_first_installation_warns_of_no_dropped_package(tmp_path):
+    assert call("warn_of_dropped_packages", prefix=tmp_path) == ""
+
+
 def test_release_is_kept_only_while_its_record_names_the_bundles_build(tmp_path):
     """The interpreter stands in for venv and pip, and like the pip of Debian 12 records no checksum of the wheel."""
     prefix, wheel = tmp_path / "opt", tmp_path / "holdfast_locks-0.6.0-py3-none-any.whl"

@@ -167,8 +167,9 @@ link_command() {
 # Warns of each package that someone had added to the previous release. pip marks those that were asked for by name.
 warn_of_dropped_packages() {
   for mark in "$prefix"/previous/lib/*/site-packages/*.dist-info/REQUESTED; do
+    [ -e "$mark" ] || continue
     package=$(basename "${mark%-*.dist-info/REQUESTED}")
-    case $package in REQUESTED | holdfast | setuptools) continue ;; esac
+    case $package in holdfast | setuptools) continue ;; esac
     set -- "$prefix"/lib/*/site-packages/"$package"-*.dist-info
     [ -d "$1" ] || warn "the package $package had been added to $prefix, and the new release lacks it. If you need it, run: $prefix/bin/pip install $package"
   done
