@@ -179,7 +179,8 @@ def test_status_of_a_store_has_no_raft_terms_in_a_real_terminal(store):
         terminal.end_session()
     assert "locks.db: the store responds" in shown
     assert not re.search(r"leader|term \d|APPLIED|COMMITTED|NODE", shown)
-    assert run("status", store).stdout.startswith("leader sqlite, term 0\n")
+    assert run("status", store).stdout.splitlines()[0].endswith("locks.db: the store responds")
+    assert '"leader": "sqlite"' in run("status", store, "--json").stdout
 
 
 def test_force_in_a_terminal_counts_many_ended_holds(tmp_path, show_in_terminal):

@@ -17,7 +17,7 @@ from holdfast.cli.connection import (
     find_store_kind,
 )
 from holdfast.cli.errors import run_coroutine_or_exit
-from holdfast.cli.layout import find_terminal_width, print_advice, print_wrapped
+from holdfast.cli.layout import print_advice, print_wrapped
 from holdfast.cli.options import json_option
 from holdfast.cli.output import (
     create_console,
@@ -48,7 +48,7 @@ from holdfast.stores.address import parse_store_address
 def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_json: bool) -> None:
     """Show the cluster's leader, each node's state and log position, and the keys in doubt.
 
-    For a SQL or Redis store, show whether it responds. In JSON, a file or a pipe, such a store appears as a cluster of one node.
+    For a SQL or Redis store, show whether it responds. In JSON, such a store appears as a cluster of one node.
 
     \b
     Exit codes:
@@ -70,11 +70,11 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         key=lambda view: (view.leader is not None, view.term, view.leader == view.node),
         default=None,
     )
-    is_shown_as_store = find_store_kind(endpoints) is not None and find_terminal_width() is not None
+    is_store = find_store_kind(endpoints) is not None
     if as_json:
         print_json(_status_json(views, best) | {"doubts": unsettled and unsettled.to_json()})
     else:
-        if is_shown_as_store:
+        if is_store:
             _print_store_status(views)
         else:
             _print_status(views, best)
@@ -88,7 +88,7 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         to_do = "; `holdfast up` starts a cluster" if endpoints == ENDPOINTS_DEFAULT else ""
         if best is not None:
             print_error("no leader: the reachable nodes have not elected one")
-        elif is_shown_as_store:
+        elif is_store:
             print_error("the store did not respond")
         else:
             print_error(f"no node responded{to_do}")
