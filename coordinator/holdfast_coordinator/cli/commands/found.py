@@ -17,6 +17,7 @@ from holdfast_coordinator.cli.founding import found_cluster
 
 _PERIOD_NOTICE: Final = """\
 It has no records, so it begins with a verification period of 30 days (see `holdfast verification`).
+If no other store has ever served your keys, you can end that period with `holdfast verification end`.
 If it replaces a cluster that was lost, stop the workers and run `holdfast restore`: fencing tokens have begun again."""
 
 
