@@ -30,7 +30,7 @@ class Endpoints:
         self.current: str = self.all[int(draw() * len(self.all)) % len(self.all)]
         """The endpoint that gets the next request."""
         self.leader: str = ""
-        """The leader's address as a node last reported it on a stream, or an empty string."""
+        """The leader's address as a node last reported it, or an empty string."""
         self.on_new_leader: Callable[[], None] = lambda: None
         """A callback that runs when a node reports another leader than before."""
         self.on_overloaded: Callable[[], None] = lambda: None

@@ -21,18 +21,28 @@ from holdfast import wire
 from holdfast.connection import connect_errors
 from holdfast.connection.credentials import build_authorization
 from holdfast.connection.error_responses import error_from_response, response_from_http
+from holdfast.connection.leader_endpoint import LeaderTracker
 from holdfast.connection.resolver import Resolver
 from holdfast.connection.sse_feed import SseFeed
 from holdfast.connection.transport import Encoding, NoResponse, NotSent, Response
 from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies
-from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.requests import (
+    CloseSessionBody,
+    RenewBody,
+    Request,
+    StatusBody,
+    request_fields,
+)
 from holdfast.protocol.routes import PATHS
+from holdfast.protocol.views import ClusterView
 from holdfast.runtime.root_spans import suppress_root_spans
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
+    from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.transport import ByteStream, EventFeed
     from holdfast.runtime.clock import Clock
 
@@ -92,6 +102,9 @@ class HttpTransport:
         self._probed: set[str] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+        self._leader_tracker = LeaderTracker(clock, self.confirm_leader, lambda _: None)
+        self.on_leader: Callable[[str], None] = self._leader_tracker.set_leader
+        """A callback that gets the leader's URL from each response that names it."""
         self.refresh_headers()
 
     def refresh_headers(self) -> dict[str, str]:
@@ -131,6 +144,8 @@ class HttpTransport:
                 ):
                     raw = await _read_body(response, RESPONSE_BYTES_MAX)
                     body = decode_body(response.content_type, raw)
+                    if leader := response.headers.get(wire.HEADER_LEADER):
+                        self.on_leader(leader)
                     if response.status != 401 or self.refresh_headers() == common_headers:
                         return response_from_http(response.status, body, sent_at, endpoint)
         except (aiohttp.ClientError, OSError, ValueError) as error:
@@ -138,6 +153,18 @@ class HttpTransport:
                 self._probed.discard(endpoint)  # the node may reject the next connection too
             raise _classify_http_error(endpoint, error, seconds) from error
         return await self.send_once(endpoint, request, seconds=seconds)  # with the file's new token
+
+    def track_leader(self, endpoints: Endpoints) -> None:
+        """Start redirecting `endpoints` to the leader that the responses name."""
+        self._leader_tracker.track_leader(endpoints)
+
+    async def confirm_leader(self, endpoint: str) -> bool:
+        """Return whether the node at `endpoint` accepts the client's credential and says that it leads. Raise like `send_once`."""
+        response = await self.send_once(endpoint, StatusBody(), seconds=CONNECT_SECONDS_MAX)
+        if response.code is not None:
+            return False
+        status = decode_response(response.body, ClusterView)
+        return status.leader == status.node
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
         """Return whether the endpoint passes a health check within `seconds`."""
@@ -225,9 +252,12 @@ class HttpTransport:
         """Close all connection pools and reject further requests."""
         self._is_closed = True
         self.close_sockets_of_closed_loop()
-        for session in self._sessions.values():
-            await session.close()
-        self._sessions.clear()
+        try:
+            await self._leader_tracker.aclose()
+        finally:
+            for session in self._sessions.values():
+                await session.close()
+            self._sessions.clear()
 
     def close_sockets_of_closed_loop(self) -> None:
         """Close all sockets if their event loop has closed, because asyncio would leave them to the garbage collector."""

@@ -11,6 +11,10 @@ info:
     never will. After a 504 `unknown_outcome`, a 500 or no response, the outcome is unknown. Retry on any node with the same `session`
     and `request_id` (or `token`, for a release); such a retry never acts twice. A 503 for a retry leaves the earlier outcome unknown.
 
+    **The leader.** A follower forwards writes to the leader, and names the leader's URL in the header `Holdfast-Leader` of its responses to
+    authenticated calls. A client may go there to save that hop, but only if the URL is one of its own endpoints, and never from HTTPS to HTTP.
+    The hint may be out of date. The leader, a node that knows none, and older nodes send no such header.
+
     **Tokens.** Each grant has a greater token than every earlier grant of any key. Send the grant's `fence` with every write, and let
     the protected resource reject writes with a lower fence than it has seen.
 

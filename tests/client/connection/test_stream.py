@@ -11,12 +11,12 @@ import pytest
 from aiohttp import web
 
 import holdfast
-from holdfast.connection import requester, retry
+from holdfast.connection import leader_endpoint, requester, retry
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import http_status_of_error, response_from_http
 from holdfast.connection.http import HttpTransport
 from holdfast.connection.requester import Requester
-from holdfast.connection.stream import leader_endpoint, stream_connection, stream_transport
+from holdfast.connection.stream import stream_connection, stream_transport
 from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import bodies
@@ -779,8 +779,8 @@ async def test_client_keeps_its_node_while_leader_refuses_streams(
         url = (await serve(Node(refuses_with=refuses_with))).url
     chosen = endpoints(node.url, url)
     await transport.send_once(node.url, renewal(), seconds=50)
-    asked, can_stream = [], transport._leader_tracker._ensure_stream
-    transport._leader_tracker._ensure_stream = lambda endpoint: (
+    asked, can_stream = [], transport._leader_tracker._try_leader
+    transport._leader_tracker._try_leader = lambda endpoint: (
         asked.append(endpoint) or can_stream(endpoint)
     )
     await node.push([numbers.LEADER, 0, "n2", url])

@@ -15,7 +15,7 @@ import aiohttp
 from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.http import CONNECT_SECONDS_MAX, RESPONSE_BYTES_MAX
-from holdfast.connection.stream.leader_endpoint import LeaderTracker
+from holdfast.connection.leader_endpoint import LeaderTracker
 from holdfast.connection.stream.stream_connection import StreamConnection
 from holdfast.connection.stream.stream_feed import StreamFeed
 from holdfast.connection.stream.stream_frames import encode_request
@@ -63,7 +63,8 @@ class StreamTransport:
         self._refused_until: dict[str, float] = {}
         self._push_callbacks: dict[str, Callable[[tuple[int, ...] | None], None]] = {}
         self._is_closed = False
-        self._leader_tracker = LeaderTracker(clock, self._ensure_stream, self._retire_if_no_watches)
+        self._leader_tracker = LeaderTracker(clock, self._try_leader, self._retire_if_no_watches)
+        plain.on_leader = self._set_leader_unless_streaming
 
     def send_once(
         self, endpoint: str, request: Request, *, seconds: float
@@ -204,11 +205,21 @@ class StreamTransport:
             self.connections[endpoint] = connection
             connection.on_closed = lambda: self._on_closed(endpoint, connection)
 
-    async def _ensure_stream(self, endpoint: str) -> bool:
-        """Open a stream to the endpoint if necessary and return whether one is open; may raise `NotSent`."""
+    def _set_leader_unless_streaming(self, leader: str) -> None:
+        """Record the leader that a plain HTTP response names. An open stream reports it by itself."""
+        if not self.connections:
+            self._leader_tracker.set_leader(leader)
+
+    async def _try_leader(self, endpoint: str) -> bool:
+        """Return whether the client can switch to the leader at `endpoint`, and open a stream there; may raise `NotSent`.
+
+        A client that has a stream does not give it up for plain HTTP.
+        """
         if endpoint not in self.connections:
             await self._open_connection(endpoint, CONNECT_SECONDS_MAX)
-        return endpoint in self.connections
+        if self.connections:
+            return endpoint in self.connections
+        return await self._plain.confirm_leader(endpoint)
 
     def _retire_if_no_watches(self, endpoint: str) -> None:
         """Retire the connection to the previous endpoint, unless it still carries watches."""

@@ -43,6 +43,7 @@ from holdfast_coordinator.http.server.fast_path import (
     HttpFastPath,
     InFlightCounter,
 )
+from holdfast_coordinator.http.server.leader_hint import LeaderHint
 from holdfast_coordinator.http.server.metrics import Metrics
 from holdfast_coordinator.http.server.rate_limits import RateLimiter, tenant_label_map
 from holdfast_coordinator.http.stream.connection import StreamContext
@@ -154,7 +155,9 @@ def create_app(
         },
         rate_limiter.measure_usage,
     ]
-    app[FAST_PATH_APP_KEY] = HttpFastPath(context, rules, rate_limiter, in_flight)
+    leader_hint = LeaderHint(node)
+    app.on_response_prepare.append(leader_hint.add_to_response)
+    app[FAST_PATH_APP_KEY] = HttpFastPath(context, rules, rate_limiter, in_flight, leader_hint)
     streams = StreamEndpoint(StreamContext(context, rate_limiter, watchers, timeouts))
     metrics.open_streams.set_function(lambda: len(streams))
     for each in (

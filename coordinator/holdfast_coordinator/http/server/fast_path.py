@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.access import AccessRules, IdentityRegistry
     from holdfast_coordinator.http.routes.handler_context import HandlerContext
+    from holdfast_coordinator.http.server.leader_hint import LeaderHint
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
 
 ACQUIRE_PATH: Final = "/v1/locks/acquire"
@@ -191,7 +192,9 @@ class HttpFastPath:
         access: AccessRules,
         rates: RateLimiter,
         in_flight: InFlightCounter,
+        leader_hint: LeaderHint,
     ) -> None:
+        self.leader_hint = leader_hint
         self.context = context
         self.in_flight = in_flight
         self._access = access
@@ -271,7 +274,7 @@ class HttpFastPath:
         metrics.count_rejected(_OVERLOADED_CODE)
         metrics.observe_acquire(_OVERLOADED_CODE, 0.0)
         metrics.observe_request(ACQUIRE_PATH, hdrs.METH_POST, _OVERLOADED_STATUS, 0.0)
-        return encode_overloaded_response(after_ms)
+        return encode_overloaded_response(after_ms, self.leader_hint.encode_line())
 
 
 class FastPathRequest(Submission):
@@ -372,6 +375,7 @@ class FastPathRequest(Submission):
         else:
             body = definition.answer(outcome)
         headers = _MSGPACK_HEADERS if self._wants_msgpack else _JSON_HEADERS
+        headers += self._fast_path.leader_hint.encode_line()
         encoded = _encode_msgpack(body) if self._wants_msgpack else _encode_json(body)
         return "granted", status, encode_http_response(status, headers, encoded)
 
@@ -380,6 +384,7 @@ class FastPathRequest(Submission):
         self._fast_path.context.metrics.count_rejected(code, problem.limit)
         headers = problem_responses.build_error_headers(problem)
         head = "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode()
+        head += self._fast_path.leader_hint.encode_line()
         body = problem_responses.encode_error_body(problem)
         return code, status, encode_http_response(status, head, body)
 
@@ -406,16 +411,16 @@ def encode_http_response(status: int, headers: bytes, body: bytes) -> bytes:
     return _RESPONSE_TEMPLATE % (_STATUS_LINES[status], headers, len(body), date, body)
 
 
-def encode_overloaded_response(retry_after_ms: int) -> bytes:
-    """Encode the 503 response of an overloaded node from a precomputed template."""
+def encode_overloaded_response(retry_after_ms: int, headers: bytes) -> bytes:
+    """Encode the 503 response of an overloaded node from a precomputed template and further `headers`."""
     problem = b"%b%d}" % (_OVERLOADED_BODY_PREFIX, retry_after_ms)
     return (
         b"HTTP/1.1 503 Service Unavailable\r\n"
         b"Content-Type: application/problem+json\r\n"
         b"Cache-Control: no-store\r\n"
-        b"Retry-After: %d\r\n"
+        b"Retry-After: %d\r\n%b"
         b"Content-Length: %d\r\n\r\n%b"
-    ) % (-(-retry_after_ms // 1000), len(problem), problem)
+    ) % (-(-retry_after_ms // 1000), headers, len(problem), problem)
 
 
 class _AcquireWaitTime(msgspec.Struct):

@@ -87,6 +87,7 @@ async def wire(caller) -> AsyncIterator[Wire]:
 
 
 async def test_fast_path_and_general_path_send_the_same_overload_response(wire, node):
+    node.leader = "n2"
     node.answers = [overload_refusal(1_234)]
     status, headers, body = await wire.post(ACQUIRE, BODY)
     asked = len(node.submitted)
@@ -96,6 +97,7 @@ async def test_fast_path_and_general_path_send_the_same_overload_response(wire, 
     assert early_body["retry_after_ms"] == 1_234
     assert headers.items() >= early_headers.items()
     assert early_headers["Retry-After"] == "2"
+    assert early_headers["Holdfast-Leader"] == "http://127.0.0.1:7602"
     assert len(node.submitted) == asked
 
 
@@ -270,10 +272,12 @@ class Setup:
     rates: tuple[TenantRateLimit, ...] = ()
     quotas: tuple[Quota, ...] = ()
     level: int = HIGHEST_LEVEL
+    leader: str = "n1"
 
 
 SETUPS = {
     "default": Setup(b"doubt_note"),
+    "follower": Setup(b"doubt_note", leader="n2"),
     "some keys": Setup(
         b"forbidden", access_of(identity("worker", grant("acquire", "k", "a", "b")))
     ),
@@ -294,7 +298,7 @@ async def test_fast_and_general_path_give_same_responses_and_metrics(
     for is_fast in (True, False):
         monkeypatch.setattr(connections, "can_use_fast_path", lambda it=is_fast: it)
         node = make_node(Limits(quotas=setup.quotas), waits_end_at_once=True)
-        node.level = setup.level
+        node.level, node.leader = setup.level, setup.leader
         metrics = Metrics(now=lambda: 0.0)
         caller = await serve(
             node,

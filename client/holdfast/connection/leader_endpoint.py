@@ -1,9 +1,12 @@
 """Switching of a client to the leader's endpoint, which saves the forwarding hop.
 
-* A switch loses no response. The new stream opens first, and requests on the old stream finish there. If the leader is
-  unreachable, the client stays and retries later.
+A follower names the leader on the stream, and in a header of its HTTP responses.
+
+* A switch loses no response. The client first reaches the leader, and requests at the old endpoint finish there. If the leader
+  is unreachable, the client stays and retries later.
 * Switches are rate-limited and jittered, so clients do not all reconnect at once.
-* Only configured or discovered endpoints are used, because the client sends its credential there.
+* Only configured or discovered endpoints are used, because the client sends its credential there. A client never leaves
+  a TLS endpoint for a plaintext one.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from holdfast.connection.transport import NotSent
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.runtime.background import start_task, stop_tasks
 from holdfast.runtime.logs import log
 
@@ -33,17 +36,17 @@ SWITCH_JITTER_SECONDS: Final = 0.5
 class LeaderTracker:
     """Tracks the reported leader and switches one client to its endpoint.
 
-    `ensure_stream` opens a stream to an endpoint and returns whether that worked. `on_switched` gets the previous endpoint.
+    `try_leader` connects to an endpoint and returns whether the client can switch to it. `on_switched` gets the previous endpoint.
     """
 
     def __init__(
         self,
         clock: Clock,
-        ensure_stream: Callable[[str], Awaitable[bool]],
+        try_leader: Callable[[str], Awaitable[bool]],
         on_switched: Callable[[str], None],
     ) -> None:
         self._clock = clock
-        self._ensure_stream = ensure_stream
+        self._try_leader = try_leader
         self._on_switched = on_switched
         self._endpoints: Endpoints | None = None
         self._leader = ""
@@ -88,7 +91,9 @@ class LeaderTracker:
             self._switch_task.add_done_callback(self._on_switch_done)
 
     def _is_leader_elsewhere(self, endpoints: Endpoints) -> bool:
-        return self._leader != endpoints.current and self._leader in endpoints.all
+        if self._leader == endpoints.current or self._leader not in endpoints.all:
+            return False
+        return self._leader.startswith("https:") or not endpoints.current.startswith("https:")
 
     def _may_switch_early(self, leader: str, at: float) -> bool:
         return leader != self._last_target and at >= self._early_switch_at
@@ -108,13 +113,11 @@ class LeaderTracker:
             if is_early:
                 self._early_switch_at = self._clock.now() + EARLY_SWITCH_INTERVAL_SECONDS
             try:
-                is_open = await self._ensure_stream(leader)
-            except NotSent as error:
-                log.info(
-                    "cannot open a stream to the leader (%s); keeping the current endpoint", error
-                )
-                is_open = False
-            if is_open and leader == self._leader and before == endpoints.current:
+                is_usable = await self._try_leader(leader)
+            except (NotSent, NoResponse) as error:
+                log.info("cannot reach the leader (%s); keeping the current endpoint", error)
+                is_usable = False
+            if is_usable and leader == self._leader and before == endpoints.current:
                 endpoints.switch_to(leader)
                 self._on_switched(before)
 
