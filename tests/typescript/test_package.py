@@ -15,6 +15,7 @@ import pytest
 import trustme
 
 import holdfast
+from holdfast.cli.connection import ENDPOINTS_DEFAULT
 
 SOURCE = Path(__file__).parents[2] / "client" / "typescript"
 TOKEN = "holdfast_the-worker-of-a-test"  # noqa: S105 - of a test
@@ -74,6 +75,16 @@ def test_guide_and_readme_lock_examples_run_and_exit(project, run_program, endpo
     example = re.sub(r'"http://.*?"', f'"{endpoint}"', example)
     output = run_program(project, "node", "--input-type=module", "-e", example)
     assert output.startswith("I hold the lock, with fence ")
+
+
+def test_first_program_of_the_guide_runs_beside_holdfast_up(project, run_program, endpoint):
+    """Only the addresses of `holdfast up` are replaced, because another cluster may have its ports."""
+    guide = (SOURCE.parents[1] / "docs" / "guide" / "typescript.md").read_text()
+    program = re.search(r"^```[jt]s\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)[1]
+    assert f'"{ENDPOINTS_DEFAULT}"' in program
+    (project / "first.mjs").write_text(program.replace(ENDPOINTS_DEFAULT, endpoint))
+    output = run_program(project, "node", "first.mjs", HOLDFAST_ENDPOINTS="")
+    assert re.fullmatch(r"I hold the lock, with fence \d+\n", output)
 
 
 def test_once_example_of_the_reference_marks_its_key_as_done(project, run_program, endpoint):

@@ -13,6 +13,7 @@ import {
 import { type KnownCluster, recallCluster } from "./connection/known.js";
 import { createLastingController } from "./connection/signals.js";
 import { Transport } from "./connection/transport.js";
+import { checkPlaceOfEndpoints, parseEndpoints } from "./endpoints.js";
 import { ClientClosed, NotAcquired } from "./errors.js";
 import { type Attempt, type Grant, Lock } from "./grant.js";
 import {
@@ -68,7 +69,11 @@ export interface LockOptions {
   signal?: AbortSignal;
 }
 
-/** Create a client for the nodes' URLs, as a list or separated by commas. It connects at its first call. */
+/**
+ * Create a client for the nodes' URLs, as a list or separated by commas. It connects at its first call.
+ *
+ * The default is from `HOLDFAST_ENDPOINTS`. Name all nodes, so that the client can fail over and go to the leader.
+ */
 export function connect(endpoints?: string | readonly string[], options?: ClientOptions): Client {
   return new Client(endpoints, options);
 }
@@ -84,13 +89,11 @@ export class Client {
   readonly #definitions = new WeakMap<object, Definition>();
   #unreleasedCount = 0;
 
-  constructor(
-    endpoints: string | readonly string[] | undefined = process.env.HOLDFAST_ENDPOINTS,
-    options: ClientOptions = {},
-  ) {
+  constructor(endpoints?: string | readonly string[], options: ClientOptions = {}) {
+    checkPlaceOfEndpoints(options);
+    const urls = parseEndpoints(endpoints);
     checkNames("connect", options, "ttlMs, timeoutMs, owner, token, tls");
     const { ttlMs = 10_000, timeoutMs = 15_000, token = followEnvironmentToken(), tls } = options;
-    const urls = parseEndpoints(endpoints);
     if (tls && urls.some((each) => each.protocol !== "https:")) {
       throw new TypeError("tls is set, but an endpoint starts with http://; write https://");
     }
@@ -400,21 +403,4 @@ function chooseTlsReader(tls: ClientOptions["tls"]): () => TlsOptions {
   if (typeof tls === "function") return tls;
   if (tls) return () => tls;
   return followEnvironmentTls();
-}
-
-function parseEndpoints(given: string | readonly string[] | undefined): URL[] {
-  const texts = toList(given ?? [])
-    .flatMap((each) => each.split(","))
-    .map((each) => each.trim())
-    .filter(Boolean);
-  if (texts.length === 0)
-    throw new TypeError("no endpoints were given; pass the nodes' URLs, or set HOLDFAST_ENDPOINTS");
-  return texts.map((text, index) => {
-    const url = /^https?:\/\//i.test(text) && URL.canParse(text) ? new URL(text) : undefined;
-    if (url && !url.password) return url;
-    // The text is not quoted, because a database URL has a password.
-    throw new TypeError(
-      `endpoint ${index + 1} must be a node's URL without a password, such as http://127.0.0.1:7601`,
-    );
-  });
 }

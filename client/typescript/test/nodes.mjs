@@ -16,7 +16,7 @@ export const HEALTHY = {
   "locks/acquire": (body) => ({ token: body.request_id, keys: body.keys, idempotency_key: "i" }),
 };
 
-/** Start a node that answers as `script` says, and otherwise with success. It emits each path. */
+/** Start a node that answers as `script` says, and otherwise with success. It emits each path, and names `script.hint()` as the leader. */
 export async function startNode(t, script = {}) {
   const [requests, resting] = [[], new Set()];
   const respond = async (request, response, body) => {
@@ -31,13 +31,15 @@ export async function startNode(t, script = {}) {
     };
     resting.delete(id);
     setInTransit(id, true);
+    const hint = script.hint?.();
+    if (hint) response.setHeader("Holdfast-Leader", hint);
     response.writeHead(answer.status ?? 200).end(answer.page ?? JSON.stringify(answer));
   };
   // The time after which a server closes an idle connection is real, so there is none.
   const server = createServer({ keepAliveTimeout: 0 }, (request, response) => {
     let text = "";
     request.on("data", (chunk) => (text += chunk));
-    request.on("end", () => respond(request, response, JSON.parse(text)));
+    request.on("end", () => respond(request, response, JSON.parse(text || "{}")));
   });
   await stopTimeFor(once(server.listen(0, "127.0.0.1"), "listening"));
   const stop = () => {

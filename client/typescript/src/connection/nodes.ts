@@ -5,10 +5,12 @@
 import * as http from "node:http";
 import * as https from "node:https";
 import { createSecureContext, type SecureContextOptions } from "node:tls";
+import { urlToHttpOptions } from "node:url";
 import { isDeepStrictEqual } from "node:util";
 import type { Problem } from "../wire.js";
 import { now } from "./clock.js";
 import { keepLastValue, type TlsOptions } from "./credentials.js";
+import { type ClusterStatus, LEADER_HEADER, LeaderTracker } from "./leader.js";
 import type { Target } from "./standby.js";
 
 /** The time within which a healthy node responds. By default, a request then also goes to the next node, as a hedge. */
@@ -35,15 +37,31 @@ export interface Exchange {
   request: http.ClientRequest;
   /** Whether a connection was made, so that the node may have got the request. */
   isSent: boolean;
+  /** Whether requests began at this node when it was sent. */
+  wasPreferred: boolean;
+  /** The leader's URL, if the response names it. */
+  leaderHint: string | undefined;
 }
 
 /** How an exchange has ended: with a success, a refusal, or no valid response. */
 export type Ending = { data?: unknown; problem?: Problem; error?: Error };
 
+/** The parts of an endpoint that a request needs. Passing the `URL` itself makes Node.js copy a dozen fields several times. */
+interface Address {
+  isTls: boolean;
+  host: http.RequestOptions["host"];
+  port: http.RequestOptions["port"];
+  /** The URL's user name, for a proxy. */
+  auth: http.RequestOptions["auth"];
+  apiPath: string;
+}
+
 export class Nodes {
   readonly #endpoints: URL[];
+  readonly #addresses: Address[];
   readonly #token: () => string | undefined;
   readonly #readTls: () => TlsOptions;
+  readonly #leader: LeaderTracker;
   /** The connections of each node. */
   #agents: http.Agent[] = [];
   #tls: TlsOptions | undefined;
@@ -57,6 +75,7 @@ export class Nodes {
 
   constructor(endpoints: URL[], token: () => string | undefined, tls: () => TlsOptions) {
     this.#endpoints = endpoints;
+    this.#addresses = endpoints.map(toAddress);
     this.#token = token;
     this.#readTls = keepLastValue("the TLS configuration", () => {
       const given = tls();
@@ -69,6 +88,12 @@ export class Nodes {
       return { ...given };
     });
     this.#refreshAgents();
+    this.#leader = new LeaderTracker(endpoints, {
+      readStatus: (node, end) =>
+        this.send(node, "cluster", undefined, true, ({ data }) => end(data as ClusterStatus))
+          .request,
+      moveTo: (node) => this.prefer(node),
+    });
   }
 
   get count(): number {
@@ -98,8 +123,15 @@ export class Nodes {
     this.#hasResponded = true;
   }
 
-  recordDefiniteResponse({ node, sentAt }: Exchange): void {
-    this.#preferred = node;
+  /** Note that a node has failed or is slow, so that no hint leads back to it for a while. */
+  recordFailure(node: number): void {
+    this.#leader.recordFailure(node);
+  }
+
+  recordDefiniteResponse({ node, sentAt, wasPreferred, leaderHint }: Exchange): void {
+    // A response from the node that the client has left meanwhile must not bring it back.
+    if (!wasPreferred) this.#preferred = node;
+    if (leaderHint && node === this.#preferred) this.#leader.follow(leaderHint, node);
     this.#hasResponded = true;
     const isPrompt = now() < sentAt + PROMPT_RESPONSE_MS;
     if (isPrompt) this.#promptTrySentAt = Math.max(this.#promptTrySentAt, sentAt);
@@ -110,16 +142,20 @@ export class Nodes {
     closeIdleSockets(this.#agents[node]);
   }
 
-  /** Close the idle connections. */
+  /** Close the idle connections, and end a check of the leader. */
   disconnect(): void {
+    this.#leader.cancelCheck();
     this.#agents.forEach(closeIdleSockets);
   }
 
   /** Return a POST of `path` for each node, as data that another thread can send. */
   listTargets(path: string): Target[] {
-    return this.#endpoints.map((url) => ({
+    return this.#endpoints.map((url, node) => ({
       url: url.href,
-      options: { ...(this.#tls as https.RequestOptions), ...this.#buildOptions(url, path, "POST") },
+      options: {
+        ...(this.#tls as https.RequestOptions),
+        ...this.#buildOptions(node, path, "POST"),
+      },
     }));
   }
 
@@ -140,7 +176,7 @@ export class Nodes {
     this.#tlsReadAt = this.#endpoints.some(isTls) ? now() : Infinity;
     const tls = this.#readTls();
     if (tls === this.#tls) return;
-    this.disconnect();
+    this.#agents.forEach(closeIdleSockets);
     const options = { keepAlive: true, timeout: IDLE_SOCKET_MS };
     this.#tls = tls;
     this.#agents = this.#endpoints.map((url) =>
@@ -150,11 +186,12 @@ export class Nodes {
     );
   }
 
-  #buildOptions(url: URL, path: string, method: string) {
+  #buildOptions(node: number, path: string, method: string): http.RequestOptions {
+    const { host, port, auth, apiPath } = this.#addresses[node] as Address;
     const headers: http.OutgoingHttpHeaders = { "content-type": "application/json" };
     const token = this.#token();
     if (token !== undefined) headers.authorization = `Bearer ${token}`;
-    return { method, headers, path: `${url.pathname.replace(/\/$/, "")}/v1/${path}` };
+    return { host, port, auth, method, headers, path: apiPath + path };
   }
 
   /** Begin an exchange. `end` is called later, and perhaps more than once. */
@@ -165,20 +202,28 @@ export class Nodes {
     isBackground: boolean,
     end: (ending: Ending) => void,
   ): Exchange {
-    const url = this.#endpoints[node] as URL;
+    const address = this.#addresses[node] as Address;
     this.#refreshAgents(node);
-    const options: http.RequestOptions = this.#buildOptions(url, path, body ? "POST" : "GET");
+    const options = this.#buildOptions(node, path, body ? "POST" : "GET");
     options.agent = this.#agents[node];
-    const request = (isTls(url) ? https : http).request(url, options);
-    const exchange = { node, sentAt: now(), request, isSent: false };
+    const request = (address.isTls ? https : http).request(options);
+    const exchange: Exchange = {
+      node,
+      sentAt: now(),
+      request,
+      isSent: false,
+      wasPreferred: node === this.#preferred,
+      leaderHint: undefined,
+    };
     request.on("error", (error) => end({ error }));
     request.on("socket", (socket) => {
       if (isBackground) socket.unref();
       if (socket.connecting)
-        socket.once(isTls(url) ? "secureConnect" : "connect", () => (exchange.isSent = true));
+        socket.once(address.isTls ? "secureConnect" : "connect", () => (exchange.isSent = true));
       else exchange.isSent = true;
     });
     request.on("response", (response) => {
+      exchange.leaderHint = response.headers[LEADER_HEADER] as string | undefined;
       const chunks: Buffer[] = [];
       let size = 0;
       response.on("error", (error) => end({ error }));
@@ -191,6 +236,12 @@ export class Nodes {
     request.end(JSON.stringify(body));
     return exchange;
   }
+}
+
+function toAddress(url: URL): Address {
+  const { hostname: host, port, auth } = urlToHttpOptions(url);
+  const apiPath = `${url.pathname.replace(/\/$/, "")}/v1/`;
+  return { isTls: isTls(url), host, port, auth, apiPath };
 }
 
 function isTls(url: URL): boolean {

@@ -1,6 +1,6 @@
 // One request, from its first exchange with a node to a *definite* response: a success, or a refusal that no retry would change.
 //
-// The request begins at the preferred node, and goes round the nodes from there. What follows depends on its latest exchange:
+// The request begins at the preferred node, usually the leader (leader.ts), and goes round the nodes from there. What follows depends on its latest exchange:
 //
 //     it fails, or is refused for now   a *retry* at the next node, after a backoff
 //     it gets no response               a *hedge* at the next node; the earlier exchange stays open, and may still answer
@@ -50,6 +50,8 @@ export interface RequestOptions {
   timeoutMs?: number;
   /** The time before the first hedge. */
   hedgeAfterMs?: number;
+  /** Whether the request may wait for its keys at the cluster, so that its silence is no failure of a node. */
+  mayWait?: boolean;
   /** The first of these to abort ends the request with its reason. */
   signals?: Signals;
   /** A background request does not keep the process alive. */
@@ -73,6 +75,7 @@ export class Request<T> {
   readonly #signals: Signals;
   readonly #isBackground: boolean;
   readonly #isRenewal: boolean;
+  readonly #mayWait: boolean;
   readonly #timeoutFrom: number;
   readonly #deadline: number;
   readonly #crowded: CrowdedKeyBackoff;
@@ -104,6 +107,7 @@ export class Request<T> {
     this.#signals = options.signals ?? [];
     this.#isBackground = options.isBackground ?? false;
     this.#isRenewal = timeoutMs === Infinity;
+    this.#mayWait = options.mayWait ?? false;
     this.#hedgeAfterMs = options.hedgeAfterMs ?? PROMPT_RESPONSE_MS;
     this.#timeoutFrom = timeoutFrom;
     // A request that has spent its timeout in the queue still gets the time for one response.
@@ -194,6 +198,8 @@ export class Request<T> {
       this.#crowdedKeyRefusal = problem;
       return;
     }
+    // A retry during an election also meets the next leader, whose "no leader" is no reason to avoid it.
+    if (failed.wasPreferred || problem?.code !== "no_leader") nodes.recordFailure(failed.node);
     const failedRounds = Math.floor(this.#failures / nodes.count);
     const backoffMs = Math.min(BACKOFF_MS * 2 ** failedRounds, BACKOFF_MS_MAX);
     this.#failures++;
@@ -261,6 +267,7 @@ export class Request<T> {
   #repeat(latest: Exchange): void {
     const isHedge = this.#open.has(latest);
     if (isHedge) {
+      if (!this.#mayWait) this.shared.nodes.recordFailure(latest.node);
       this.#hedgeAfterMs = Math.min(2 * this.#hedgeAfterMs, HEDGE_AFTER_MS_MAX);
       this.#needsNewConnection = true;
     }

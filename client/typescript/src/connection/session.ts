@@ -152,6 +152,7 @@ export class Session implements HoldSession {
       place: terms.place,
       timeoutFrom: terms.timeoutFrom,
       hedgeAfterMs: terms.isBusy ? HEDGE_AFTER_MS_MAX : PROMPT_RESPONSE_MS,
+      mayWait: terms.seatedUntil > 0,
       signals: [...signals, this.lease.signal],
     });
   }
