@@ -8,7 +8,7 @@ Every run tries the same examples, here as in CI. `--hypothesis-seed=NUMBER` tri
 from __future__ import annotations
 
 import gc
-from collections.abc import Generator
+from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -16,6 +16,9 @@ from hypothesis.internal.conjecture import providers
 
 from holdfast.__main__ import GC_THRESHOLD
 from holdfast.runtime import private_loop
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
 
 pytest_plugins = (
     "kit.requirements",
@@ -66,7 +69,7 @@ def _choose_sql_paths(pytestconfig: pytest.Config) -> Generator[None]:
             patch.setattr(
                 "holdfast.stores.sql.first_tries.FirstTries._suits_fast_path", lambda *_: False
             )
-            patch.setattr("holdfast.stores.sql.connections.wake_sockets.IS_SUPPORTED", False)
+            patch.setattr("holdfast.stores.sql.sqlite.wake_sockets.IS_SUPPORTED", False)
         yield
 
 

@@ -18,8 +18,8 @@ OPTIONAL_MODULES: Final = (
     *(f"holdfast.contrib.{name}" for name in ("celery", "django", "starlette", "prometheus")),
     "holdfast.cli.closed_keys.workbook",
     "holdfast.stores.redis.store",
-    "holdfast.stores.sql.connections.listener",
-    "holdfast.stores.sql.connections.mysql",
+    "holdfast.stores.sql.postgresql.listener",
+    "holdfast.stores.sql.mysql.engine",
     "holdfast_ledger",
 )
 

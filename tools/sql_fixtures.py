@@ -3,9 +3,11 @@
     python tools/sql_fixtures.py store tests/fixtures/stores/VERSION
     python tools/sql_fixtures.py ledger tests/fixtures/ledger/VERSION
 
-Run it once, with the `client/` of the release whose tables you want to keep in PYTHONPATH, and never edit the output. It writes
-a SQLite file (`*.db.gz`), and the dumps of PostgreSQL, MySQL and MariaDB (`*.sql`). The locks are held by sessions that
-practically never expire.
+Run it once, in a checkout of the release whose tables you want to keep, and never edit the output. It imports private modules of
+the store, so each release needs its own copy of this tool.
+
+It writes a SQLite file (`*.db.gz`), and the dumps of PostgreSQL, MySQL and MariaDB (`*.sql`). The locks are held by sessions
+that practically never expire.
 
 tests/fixtures/sql has both for the builds of 0.1.0: `first` was made by commit b3ce5fc, `second` by 4c5322a and `third` by cc0b7a0.
 """
@@ -27,7 +29,7 @@ from sqlalchemy.engine import make_url
 import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import acquires, endings, session_calls
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
 from holdfast.table.operations import Attempt, ForceRelease

@@ -18,7 +18,15 @@ from holdfast.stores.address import (
     split_connection_limit,
     split_postgres_url,
 )
-from holdfast.stores.sql.connections import borrowing, deadlines, engines, poolers
+from holdfast.stores.sql.connections import deadlines, engines
+from holdfast.stores.sql.postgresql import poolers
+from holdfast.stores.sql.postgresql.borrowing import connect_like
+from holdfast.stores.sql.postgresql.engine import (
+    connect_to_address,
+    default_libpq_parameters,
+    open_postgres,
+)
+from holdfast.stores.sql.sqlite.engine import open_sqlite, require_same_file
 from holdfast_ledger.errors import UnsafeFile
 from holdfast_ledger.migration import choose_ledger_schema, prepare_tables
 from holdfast_ledger.mysql_tables import prepare_mysql_tables
@@ -115,7 +123,7 @@ class SqliteBackend(Backend):
             else make_url(address)
         )
         engines.require_driver(url)
-        self.engine = engines.open_sqlite(
+        self.engine = open_sqlite(
             url,
             lock_ms=timeouts.lock_wait_ms,
             refuse=UnsafeFile,
@@ -123,7 +131,7 @@ class SqliteBackend(Backend):
             pool_size=POOL_SIZE,
         )
         if given is not None:
-            borrowing.connect_like(self.engine, given)
+            require_same_file(self.engine, given)
 
     def prepare(self, connection: Connection) -> Table:
         """Create or migrate the tables, and return the fence table."""
@@ -146,7 +154,7 @@ class PostgresBackend(Backend):
         self._placement: Placement | None = None
         url = make_url(address)
         engines.require_driver(url)
-        arguments = engines.default_libpq_parameters(
+        arguments = default_libpq_parameters(
             url, connect_seconds=timeouts.connect_seconds, silence_ms=timeouts.tcp_ms
         )
         if url.get_driver_name() == "psycopg" and "prepare_threshold" not in url.query:
@@ -155,13 +163,13 @@ class PostgresBackend(Backend):
         # Under gevent, the driver waits on the caller's thread, like the application's own queries. If it yielded instead, one
         # of those could wait in C for a row that the ledger has locked, and the ledger's greenlet could not commit.
         watchdog = deadlines.Watchdog(timeouts.response_seconds)
-        self.engine = engines.open_postgres(url, arguments, watchdog, **pool_options)
+        self.engine = open_postgres(url, arguments, watchdog, **pool_options)
         if given is not None:
-            borrowing.connect_like(self.engine, given)
+            connect_like(self.engine, given)
         elif url.get_driver_name() == "pg8000":
             _watch_pg8000(self.engine, watchdog, timeouts.connect_seconds)
         else:
-            engines.connect_to_address(self.engine, watchdog.call_driver)
+            connect_to_address(self.engine, watchdog.call_driver)
 
         @event.listens_for(self.engine, "begin")
         def on_begin(connection: Connection) -> None:
@@ -220,7 +228,7 @@ class MysqlBackend(Backend):
         pool_options = _build_pool_options(self.max_connections)
         url = make_url(check_mysql_url(address, given))
         engines.require_driver(url)
-        from holdfast.stores.sql.connections.mysql import open_mysql  # lazy: PyMySQL is an extra
+        from holdfast.stores.sql.mysql.engine import open_mysql  # lazy: PyMySQL is an extra
 
         wait_seconds = max(timeouts.lock_wait_ms / 1000, 1)  # the server counts whole seconds
         self.engine = open_mysql(

@@ -29,8 +29,9 @@ from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.address import normalize_sql_url, unpack_sqlalchemy_object
-from holdfast.stores.sql.connections import deadlines, driver_errors, engines
+from holdfast.stores.sql.connections import deadlines, driver_errors
 from holdfast.stores.sql.schema import namespaces
+from holdfast.stores.sql.sqlite.engine import read_file_path
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 from holdfast_ledger.backends import BACKENDS, Timeouts
 from holdfast_ledger.connection_line import ConnectionLine
@@ -129,7 +130,7 @@ class Database:
         return self._backend.engine
 
     def _reset_after_fork(self) -> None:
-        engines.replace_inherited_pool(self._backend.engine)
+        _replace_inherited_pool(self._backend.engine)
 
     def close(self) -> None:
         """Close every connection of this process."""
@@ -252,3 +253,13 @@ def _commit_or_raise_unknown(transaction: RootTransaction) -> None:
         raise CommitUnknown(
             "the response to the commit was lost; retry with the same arguments"
         ) from error
+
+
+def _replace_inherited_pool(engine: Engine) -> None:
+    """Give an engine an empty pool in a forked child, without touching the parent's connections.
+
+    An in-memory database keeps its connection, because the fork has copied the database with it.
+    """
+    if engine.dialect.name != "sqlite" or read_file_path(engine.url) is not None:
+        forks.prevent_garbage_collection(engine.pool)
+        engine.dispose(close=False)

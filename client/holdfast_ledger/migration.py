@@ -18,7 +18,9 @@ from holdfast.errors import Unsuitable
 from holdfast.fencing.sql import fences_table
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error, get_sqlstate
-from holdfast.stores.sql.schema import ddl, namespaces
+from holdfast.stores.sql.mysql.ddl import build_mysql_grants, build_mysql_table
+from holdfast.stores.sql.postgresql import ddl, schemas
+from holdfast.stores.sql.schema import namespaces
 from holdfast_ledger.schema import (
     ALL_TABLES,
     TABLE_SET,
@@ -81,8 +83,8 @@ def build_mysql_script(accounts: Sequence[str]) -> str:
         else "SELECT, INSERT"
         for name, table in ALL_TABLES.items()
     }
-    statements = [ddl.build_mysql_table(table) for table in ALL_TABLES.values()]
-    statements += [grant for each in accounts for grant in ddl.build_mysql_grants(privileges, each)]
+    statements = [build_mysql_table(table) for table in ALL_TABLES.values()]
+    statements += [grant for each in accounts for grant in build_mysql_grants(privileges, each)]
     return "".join(f"{each};\n" for each in statements)
 
 
@@ -92,10 +94,10 @@ def choose_ledger_schema(connection: Connection, named: str | None) -> namespace
     If the URL names no schema but sets a `search_path` on which no ledger exists, the first schema of that path is chosen.
     """
     if named is None and connection.execute(_PATH_IS_IN_ADDRESS).scalar_one():
-        path = namespaces.read_search_path(connection)
-        if path and namespaces.find_schemas(connection, TABLE_SET.markers).keys().isdisjoint(path):
+        path = schemas.read_search_path(connection)
+        if path and schemas.find_schemas(connection, TABLE_SET.markers).keys().isdisjoint(path):
             named = path[0]
-    return namespaces.choose_schema(connection, TABLE_SET, named)
+    return schemas.choose_schema(connection, TABLE_SET, named)
 
 
 def prepare_tables(connection: Connection, placement: namespaces.Placement | None) -> Table:
@@ -106,7 +108,7 @@ def prepare_tables(connection: Connection, placement: namespaces.Placement | Non
         own_fences = fences_table(MetaData(schema=fences_schema))
         if fences_schema != placement.schema:
             tables.remove(fences)
-        namespaces.enter_schema(connection, placement)
+        schemas.enter_schema(connection, placement)
         # The DDL and reflection below name no schema.
         connection.execute(_USE_SCHEMA, {"name": placement.schema})
     _create_or_migrate(connection, tables)
@@ -115,11 +117,11 @@ def prepare_tables(connection: Connection, placement: namespaces.Placement | Non
 
 def _choose_fences_schema(connection: Connection, placement: namespaces.Placement) -> str:
     """Return the PostgreSQL schema that holds the `fences` table, which the ledger may share with the application."""
-    found = namespaces.find_schemas(connection, {fences.name: fences.c.keys()})
+    found = schemas.find_schemas(connection, {fences.name: fences.c.keys()})
     if placement.schema in found:
         return placement.schema
     shared = found.keys() - placement.others
-    path = namespaces.read_search_path(connection)
+    path = schemas.read_search_path(connection)
     if placement.exists or placement.schema in path:
         for schema in path:
             if schema in shared:

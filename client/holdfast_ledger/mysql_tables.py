@@ -13,7 +13,7 @@ from sqlalchemy import Boolean, text
 
 from holdfast.errors import Unsuitable
 from holdfast.runtime.logs import log
-from holdfast.stores.sql.schema import ddl
+from holdfast.stores.sql.mysql.ddl import build_mysql_table
 from holdfast_ledger.migration import reject_table_name_conflicts
 from holdfast_ledger.schema import ALL_TABLES, TIME_COLUMNS
 
@@ -33,7 +33,7 @@ def prepare_mysql_tables(connection: Connection) -> None:
     """Create the missing tables, unless an existing one is unsuitable. Warn if the server does not flush each commit."""
     if missing := _check_tables(connection):
         for table in missing:
-            connection.exec_driver_sql(ddl.build_mysql_table(table))
+            connection.exec_driver_sql(build_mysql_table(table))
         if hidden := _check_tables(connection):
             raise ValueError(
                 f"this database has a table that the server takes for the ledger's {hidden[0].name!r}: give the ledger a "

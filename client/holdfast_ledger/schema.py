@@ -33,7 +33,8 @@ from sqlalchemy.dialects.mysql import DATETIME, MEDIUMTEXT
 from sqlalchemy.ext.compiler import compiles
 
 from holdfast.fencing.sql import fences_table
-from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS, ExactText
+from holdfast.stores.sql.mysql.ddl import TABLE_OPTIONS
+from holdfast.stores.sql.schema.column_types import ExactText
 from holdfast.stores.sql.schema.namespaces import TableSet
 
 if TYPE_CHECKING:

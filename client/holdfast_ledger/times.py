@@ -19,9 +19,9 @@ from sqlalchemy.exc import DBAPIError
 
 from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
-from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
+from holdfast.stores.sql.postgresql import poolers
 from holdfast.stores.sql.schema.namespaces import qualify_name
 from holdfast_ledger.errors import CommitUnknown
 from holdfast_ledger.migration import MIGRATION_SECONDS

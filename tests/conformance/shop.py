@@ -12,8 +12,8 @@ import holdfast
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import acquires, session_calls
-from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.rows.reserved_rows import read_marker
+from holdfast.stores.sql.runner.database import Database
 from kit.providers import OnceProvider
 
 OPERATOR = {"operator": "on-call", "reason": "checked"}

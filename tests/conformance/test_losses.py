@@ -19,7 +19,7 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.stores.sql.losses import detection
+from holdfast.stores.sql.calls import loss_checks
 from holdfast.stores.sql.schema import tables
 from holdfast_jepsen.servers.postgres import PostgresServer
 from kit.command import run as run_command
@@ -235,14 +235,14 @@ def test_clients_that_notice_a_loss_together_start_one_period(postgres_url, shop
 def test_grant_of_another_thread_during_a_check_starts_no_period(postgres_url, shop, monkeypatch):
     shop.assert_no_period(client := shop.connect(postgres_url))
     store = client._ensure_loop_thread().client._transport._store
-    database, inspect = store._database, detection._Findings
+    database, inspect = store._database, loss_checks._Findings
 
     def inspect_then_grant(*arguments, **named):
         found = inspect(*arguments, **named)
         shop.pay(client)
         return found
 
-    monkeypatch.setattr(detection, "_Findings", inspect_then_grant)
+    monkeypatch.setattr(loss_checks, "_Findings", inspect_then_grant)
     with database.engine.begin() as connection:
         database._prepare_database(connection)
     shop.assert_no_period(client)

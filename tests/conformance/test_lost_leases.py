@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine
 
 import holdfast
-from holdfast.stores.sql.schema import mysql_tables
+from holdfast.stores.sql.mysql import tables as mysql_tables
 from kit.mysql import to_sqlalchemy_url
 
 from .shop import OPERATOR

@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from sqlalchemy import make_url
 
-from holdfast.stores.sql.dialects import mysql
-from holdfast.stores.sql.schema import mysql_tables
+from holdfast.stores.sql.mysql import dialect as mysql_dialect
+from holdfast.stores.sql.mysql import tables as mysql_tables
 from holdfast_jepsen.servers.mysql import MariadbServer
 from kit.command import run
 from kit.mysql import EPHEMERAL, SERVERS
@@ -169,7 +169,7 @@ def test_loss_is_noticed_although_the_client_that_made_the_tables_again_has_died
 def test_table_that_is_replaced_by_an_exact_older_copy_starts_one_period(
     server, address, shop, monkeypatch
 ):
-    monkeypatch.setattr(mysql, "REVIEW_SECONDS", 0)
+    monkeypatch.setattr(mysql_dialect, "REVIEW_SECONDS", 0)
 
     def back_up():
         wait_for_next_second(server)

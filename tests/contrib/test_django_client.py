@@ -23,7 +23,7 @@ import holdfast
 from holdfast.contrib._django_address import build_address
 from holdfast.contrib.django import get_client
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.sql.connections.mysql_options import ConnectionFactory
+from holdfast.stores.sql.mysql.options import ConnectionFactory
 from holdfast.testing import check_handler
 from kit.payments import PAID, Shop
 from kit.pgbouncer import PgBouncer

@@ -11,7 +11,7 @@ import pytest
 import trustme
 
 import holdfast
-from holdfast.stores.sql.connections import files
+from holdfast.stores.sql.sqlite import files
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -12,7 +11,6 @@ import click
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.errors import Result, run_coroutine_or_exit
-from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import fail, print_warning
 from holdfast.connection.credentials import (
     ENV_BEARER,
@@ -28,7 +26,10 @@ from holdfast.stores.capabilities import SQL_STORES
 from holdfast.stores.sqlite_paths import read_sqlite_path
 
 if TYPE_CHECKING:
-    from holdfast.stores.sql.schema.presence import Presence
+    from collections.abc import Awaitable, Callable
+
+    from holdfast.cli.options import CommandFunction
+    from holdfast.stores.sql.presence import Presence
 
 ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
 """URLs of the default local cluster that `holdfast up` starts."""
@@ -184,7 +185,7 @@ def probe_store(endpoints: str) -> Presence | None:
     if address is None:
         return None
     try:
-        from holdfast.stores.sql.schema import presence
+        from holdfast.stores.sql import presence
 
         return presence.probe_store(address, find_store_file(endpoints))
     except (ModuleNotFoundError, ValueError):  # `connect` explains these

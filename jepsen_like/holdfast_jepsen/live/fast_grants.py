@@ -24,8 +24,8 @@ _SUFFIX: Final = ".fast-grants"
 
 def start_recording(history: Path) -> None:
     """Record the grants of the fast paths for the rest of the process. They are imported here, because SQLAlchemy is optional."""
-    from holdfast.stores.sql.uncontended.postgresql import PostgresLocks
-    from holdfast.stores.sql.uncontended.sqlite import SqliteLocks
+    from holdfast.stores.sql.postgresql.fast_path import PostgresLocks
+    from holdfast.stores.sql.sqlite.fast_path import SqliteLocks
 
     for fast_path in (PostgresLocks, SqliteLocks):
         _record_grants(fast_path, history.with_suffix(_SUFFIX))

@@ -34,12 +34,15 @@ def keep_group_deadline() -> None:
 
 def overlook_holder() -> None:
     """Make the fast paths of PostgreSQL and SQLite grant a key that has a holder, but no waiter."""
-    from holdfast.stores.sql.uncontended import postgres_statements, postgresql, sqlite
+    from holdfast.stores.sql.postgresql import fast_path as postgres_fast_path
+    from holdfast.stores.sql.postgresql import fast_statements
+    from holdfast.stores.sql.sqlite import fast_path as sqlite_fast_path
 
-    grant = _rebuild(postgres_statements, {"_IS_CLEANLY_FREE,": ""})["GRANT"]
-    mock.patch.object(postgresql, "GRANT", grant).start()
+    grant = _rebuild(fast_statements, {"_IS_CLEANLY_FREE,": ""})["GRANT"]
+    mock.patch.object(postgres_fast_path, "GRANT", grant).start()
     changes = {"_IS_KEY_FREE,": "", "locks.c.ended.label": "sa.literal('released').label"}
-    mock.patch.object(sqlite, "_DECIDE", _rebuild(sqlite, changes)["_DECIDE"]).start()
+    decision = _rebuild(sqlite_fast_path, changes)["_DECIDE"]
+    mock.patch.object(sqlite_fast_path, "_DECIDE", decision).start()
 
 
 def strand_revived_holds() -> None:

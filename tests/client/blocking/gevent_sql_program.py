@@ -47,7 +47,9 @@ def check_that_no_other_thread_is_in_a_hub() -> None:
 
 
 import holdfast
-from holdfast.stores.sql.connections import database, sqlite_pipeline, wait_callbacks
+from holdfast.stores.sql.postgresql import wait_callbacks
+from holdfast.stores.sql.runner import database
+from holdfast.stores.sql.sqlite import pipeline as sqlite_pipeline
 from holdfast_ledger import Ledger
 from holdfast_ledger import database as ledger_database
 

@@ -17,7 +17,8 @@ import holdfast
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import reads
-from holdfast.stores.sql.connections import database, deadlines
+from holdfast.stores.sql.connections import deadlines
+from holdfast.stores.sql.runner import database
 from holdfast_ledger import AsyncLedger
 from kit.proxy import Proxy
 from kit.waiting import WITHIN_SECONDS, until

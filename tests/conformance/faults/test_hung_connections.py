@@ -13,8 +13,11 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 from holdfast.runtime import threads
-from holdfast.stores.sql.connections import database, deadlines, listener, pipeline
-from holdfast.stores.sql.dialects import mysql, postgresql
+from holdfast.stores.sql.connections import deadlines, pipeline
+from holdfast.stores.sql.mysql import dialect as mysql_dialect
+from holdfast.stores.sql.postgresql import dialect as postgres_dialect
+from holdfast.stores.sql.postgresql import listener
+from holdfast.stores.sql.runner import database
 from kit.mysql import to_sqlalchemy_url
 from kit.proxy import Proxy
 from kit.waiting import until
@@ -27,8 +30,8 @@ CASES_AT_ONCE = 12
 def short_timeouts(monkeypatch):
     """Shorten the client's deadline, and the time after which the server ends a silent transaction."""
     monkeypatch.setattr(database, "ROUND_TRIP_SECONDS", 1.5)
-    monkeypatch.setattr(mysql, "IDLE_TIMEOUT_SECONDS", 1)
-    monkeypatch.setitem(postgresql.TIMEOUTS, "idle_in_transaction_session_timeout", 1)
+    monkeypatch.setattr(mysql_dialect, "IDLE_TIMEOUT_SECONDS", 1)
+    monkeypatch.setitem(postgres_dialect.TIMEOUTS, "idle_in_transaction_session_timeout", 1)
 
 
 @contextlib.asynccontextmanager

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from sqlalchemy import create_engine, event, update
 
 import holdfast
-from holdfast.stores.sql.connections import files
 from holdfast.stores.sql.schema import tables
+from holdfast.stores.sql.sqlite import files
 from kit.mounts import run_where_mounted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
+    from pathlib import Path
 
     Connect = Callable[..., holdfast.AsyncClient]
 

@@ -14,9 +14,10 @@ import pytest
 import holdfast
 from holdfast.runtime import threads
 from holdfast.stores import direct_calls
-from holdfast.stores.sql.connections import deadlines, poolers
-from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
-from holdfast.stores.sql.uncontended import conditions
+from holdfast.stores.sql.connections import deadlines
+from holdfast.stores.sql.dialect import fast_conditions
+from holdfast.stores.sql.postgresql import poolers
+from holdfast.stores.sql.postgresql.pipeline import LibpqPipeline
 from holdfast_jepsen.servers.postgres import PostgresServer
 from interruption import blocking_sweeps
 from kit.pgbouncer import PgBouncer
@@ -273,7 +274,7 @@ def test_locks_are_read_committed_whatever_the_default_of_the_server(
 def test_commits_of_the_calling_thread_adopt_remote_apply(
     external_programs, own_batches, monkeypatch
 ):
-    monkeypatch.setattr(conditions, "SETTLED_REQUESTS_MAX", 10_000)
+    monkeypatch.setattr(fast_conditions, "SETTLED_REQUESTS_MAX", 10_000)
     with (
         PostgresServer(["fsync=off"]) as server,
         connect(server.url()) as hf,

@@ -14,8 +14,8 @@ from sqlalchemy import NullPool, create_engine
 import holdfast
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.redis.connections import create_pool
-from holdfast.stores.sql.connections.budget import divide_connections
-from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.runner.budget import divide_connections
+from holdfast.stores.sql.runner.database import Database
 from holdfast_ledger import Ledger
 from kit.pgbouncer import PgBouncer
 from kit.waiting import WITHIN_SECONDS

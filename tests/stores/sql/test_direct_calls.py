@@ -16,7 +16,7 @@ from holdfast.runtime import threads
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores import direct_calls
 from holdfast.stores.sql.calls import acquires
-from holdfast.stores.sql.uncontended.postgresql import PostgresLocks
+from holdfast.stores.sql.postgresql.fast_path import PostgresLocks
 from kit.waiting import block_until
 
 pytestmark = pytest.mark.slow

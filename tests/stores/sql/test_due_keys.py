@@ -10,11 +10,10 @@ from sqlalchemy import create_engine, event, insert, make_url, select, update
 
 import holdfast
 from holdfast.stores.base import overloaded_refusal
-from holdfast.stores.sql import obsolete_rows
-from holdfast.stores.sql.calls import listings
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.calls import listings, obsolete_rows
+from holdfast.stores.sql.dialect import get_dialect
+from holdfast.stores.sql.postgresql import tables as postgres_tables
 from holdfast.stores.sql.rows import due_rows, once_codec
-from holdfast.stores.sql.schema import postgres_tables
 from holdfast.stores.sql.schema.tables import due_index, records
 from holdfast.table.entities import Closure, DoubtDetails
 from kit.waiting import until

@@ -12,11 +12,12 @@ from sqlalchemy import NullPool, create_engine, event, make_url
 import holdfast
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import Refusal, StoreAcquireRequest
-from holdfast.stores.sql import obsolete_rows
-from holdfast.stores.sql.calls import acquires, session_calls
-from holdfast.stores.sql.connections.database import EXTENSION_PAUSE_SECONDS, Database
+from holdfast.stores.sql.calls import acquires, obsolete_rows, session_calls
+from holdfast.stores.sql.mysql import tables as mysql_tables
+from holdfast.stores.sql.postgresql import tables as postgres_tables
 from holdfast.stores.sql.rows.access import can_share
-from holdfast.stores.sql.schema import mysql_tables, postgres_tables, tables
+from holdfast.stores.sql.runner.database import EXTENSION_PAUSE_SECONDS, Database
+from holdfast.stores.sql.schema import tables
 from holdfast.testing.clock import VirtualTime
 
 pytestmark = pytest.mark.slow
@@ -135,7 +136,7 @@ def test_exclusive_locks_work_while_a_running_dump_keeps_the_column_from_being_a
 @ON_SERVERS
 def test_client_lets_the_workers_run_between_its_tries_to_add_the_column(old_url, monkeypatch):
     time = VirtualTime()
-    monkeypatch.setattr("holdfast.stores.sql.connections.database.BootClock", time)
+    monkeypatch.setattr("holdfast.stores.sql.runner.database.BootClock", time)
     statements = []
     with closing(Database(parse_store_address(old_url))) as database:
         event.listen(database.engine, "before_cursor_execute", lambda *it: statements.append(it[2]))

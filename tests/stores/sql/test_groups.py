@@ -15,8 +15,8 @@ from holdfast.stores import waiting
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import Refusal, StoreAcquireRequest, build_grant
 from holdfast.stores.sql.calls import acquires, endings, forcing, reads, session_calls
-from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.rows import forces
+from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema.tables import locks, now_ms, requests, sessions, shares
 from holdfast.table.operations import ForceRelease
 from holdfast.table.outcomes import Granted, Previous

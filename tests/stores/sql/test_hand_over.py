@@ -15,10 +15,10 @@ from holdfast.runtime import threads
 from holdfast.stores import direct_calls, waiting
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql import sweeping
-from holdfast.stores.sql.connections import sqlite_pool
-from holdfast.stores.sql.connections.database import Database
-from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
 from holdfast.stores.sql.first_tries import FirstTries
+from holdfast.stores.sql.postgresql.pipeline import LibpqPipeline
+from holdfast.stores.sql.runner.database import Database
+from holdfast.stores.sql.sqlite import pool as sqlite_pool
 from kit.proxy import Proxy
 
 HOUR = 3_600.0

@@ -22,9 +22,9 @@ from holdfast.connection.transport import NotSent
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import Refusal, overloaded_refusal
 from holdfast.stores.sql.calls import session_calls
-from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
+from holdfast.stores.sql.runner.database import Database
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.servers.mysql import MariadbServer
 from holdfast_ledger import Ledger

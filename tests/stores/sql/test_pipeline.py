@@ -11,7 +11,7 @@ from sqlalchemy.exc import IntegrityError, OperationalError
 import holdfast
 from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.connections.deadlines import Watchdog
-from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
+from holdfast.stores.sql.postgresql.pipeline import LibpqPipeline
 from kit.proxy import Proxy
 
 NOTES = sa.Table(

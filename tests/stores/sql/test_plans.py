@@ -9,10 +9,10 @@ import sqlalchemy as sa
 
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql.calls import reads
-from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.rows.outcomes import SETTLE_BATCH_SIZE, SETTLED_KEPT
-from holdfast.stores.sql.rows.sqlite_statistics import TRANSACTIONS_PER_CHECK
+from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema import tables
+from holdfast.stores.sql.sqlite.statistics import TRANSACTIONS_PER_CHECK
 from holdfast_jepsen.servers.postgres import PostgresServer
 from kit.postgres import EPHEMERAL
 from stores.sql.workload import KINDS, SESSION, Workload, add_rows

@@ -8,8 +8,8 @@ from sqlalchemy import make_url
 
 import holdfast
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.sql.connections.database import Database
-from holdfast.stores.sql.connections.poolers import explain_refused_parameter
+from holdfast.stores.sql.postgresql.poolers import explain_refused_parameter
+from holdfast.stores.sql.runner.database import Database
 from kit.pgbouncer import PgBouncer
 
 TEXT = "\\x4142 \\ ' é 支付"

@@ -27,11 +27,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import holdfast
 from holdfast.cli.app import command
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.sql.connections import poolers
-from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.calls.loss_checks import LossDetector
 from holdfast.stores.sql.losses import inspection
-from holdfast.stores.sql.losses.detection import LossDetector
-from holdfast.stores.sql.schema import namespaces, tables
+from holdfast.stores.sql.postgresql import poolers, schemas
+from holdfast.stores.sql.runner.database import Database
+from holdfast.stores.sql.schema import tables
 from holdfast_jepsen.servers.postgres import PostgresServer
 from holdfast_ledger import AsyncLedger, Duplicate, Ledger
 from holdfast_ledger import schema as ledger_schema
@@ -267,7 +267,7 @@ def test_running_client_makes_dropped_tables_again_and_checks_for_loss(url, chec
 def test_client_starts_on_prepared_tables_while_another_holds_the_creation_lock(postgres_url):
     assert pay(postgres_url)
     with psycopg.connect(postgres_url.replace("+psycopg", "")) as stalled:
-        stalled.execute("SELECT pg_advisory_xact_lock(%s)", [namespaces.CREATION_LOCK])
+        stalled.execute("SELECT pg_advisory_xact_lock(%s)", [schemas.CREATION_LOCK])
         assert not pay(postgres_url)
 
 

@@ -13,8 +13,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import holdfast
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.sql.connections import pipeline, preparing
-from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.connections import pipeline
+from holdfast.stores.sql.postgresql import preparing
+from holdfast.stores.sql.runner.database import Database
 from kit.pgbouncer import PgBouncer
 
 pytestmark = pytest.mark.usefixtures("external_programs")

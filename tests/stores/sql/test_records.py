@@ -16,7 +16,7 @@ from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import acquires, endings, listings, session_calls
 from holdfast.stores.sql.connections import pipeline
-from holdfast.stores.sql.dialects import DIALECTS, get_dialect
+from holdfast.stores.sql.dialect import DIALECTS, get_dialect
 from holdfast.stores.sql.rows import generations, once_rows
 from holdfast.stores.sql.schema import tables
 from holdfast.table.operations import Attempt

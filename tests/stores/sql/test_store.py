@@ -18,7 +18,7 @@ from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import acquires, endings, session_calls
 from holdfast.stores.sql.calls import reads as looking
 from holdfast.stores.sql.connections import pipeline
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import outcomes
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.store import SqlStore

@@ -11,9 +11,9 @@ from sqlalchemy import create_engine, event, func, insert, select, update
 
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import StoreAcquireRequest
-from holdfast.stores.sql import obsolete_rows, sweeping
-from holdfast.stores.sql.calls import session_calls
-from holdfast.stores.sql.dialects import DIALECTS, get_dialect
+from holdfast.stores.sql import sweeping
+from holdfast.stores.sql.calls import obsolete_rows, session_calls
+from holdfast.stores.sql.dialect import DIALECTS, get_dialect
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.stores.sql.store import SqlStore

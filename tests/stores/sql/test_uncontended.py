@@ -29,13 +29,13 @@ from holdfast.stores.sql.calls import (
     session_calls,
 )
 from holdfast.stores.sql.connections import pipeline
-from holdfast.stores.sql.connections.batches import run_batch
-from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.dialect.fast_conditions import SETTLED_REQUESTS_MAX
+from holdfast.stores.sql.dialect.fast_path import is_plain_request
 from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS
+from holdfast.stores.sql.runner.batches import run_batch
+from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
-from holdfast.stores.sql.uncontended.base import is_plain_request
-from holdfast.stores.sql.uncontended.conditions import SETTLED_REQUESTS_MAX
 from holdfast.table.operations import Attempt, ForceRelease, ImportRecords
 from kit.waiting import block_until
 

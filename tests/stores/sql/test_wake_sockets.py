@@ -9,8 +9,8 @@ import pytest
 
 import holdfast
 from holdfast.stores import waiting
-from holdfast.stores.sql.connections import wake_sockets
-from holdfast.stores.sql.connections.wake_sockets import WakeSockets, send_wakeup
+from holdfast.stores.sql.sqlite import wake_sockets
+from holdfast.stores.sql.sqlite.wake_sockets import WakeSockets, send_wakeup
 from kit.waiting import until
 
 

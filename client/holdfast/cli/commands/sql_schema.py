@@ -55,7 +55,9 @@ def sql_schema(schema: str | None, roles: tuple[str, ...], ledger: bool, mysql: 
     with explain_missing_extras("sql"):
         importlib.import_module("sqlalchemy")
     # The client does not import the ledger.
-    tables = "holdfast.stores.sql.schema." + ("mysql_tables" if mysql else "postgres_tables")
+    tables = (
+        "holdfast.stores.sql.mysql.tables" if mysql else "holdfast.stores.sql.postgresql.tables"
+    )
     module = importlib.import_module("holdfast_ledger.migration" if ledger else tables)
     script = (
         module.build_mysql_script(roles)

@@ -1,6 +1,23 @@
 """The lock store on PostgreSQL, MySQL, MariaDB and SQLite, built on SQLAlchemy.
 
-Start with `store.py`, which runs the transactions of `calls/` on worker threads. `sweeping.py` keeps the tables bounded.
-`dialects/` has what differs between the databases, and `uncontended/` has their fast paths.
-This file imports nothing, because the ledger uses `connections/` and `schema/` without the rest of the store.
+Begin with `store.py`, which runs the transactions of `calls/` on worker threads. The rules are written once for all databases, and
+reach a database's own code only through `Dialect`.
+
+A line of this table imports only the lines below it, and the names in one line do not import each other. That also holds inside
+functions and under `TYPE_CHECKING`. `lint-imports` and tests/client/test_import_cycles.py check it.
+
+| part | what belongs there |
+| --- | --- |
+| `postgresql/`, `mysql/`, `sqlite/` | what is particular to one database. `DIALECTS` loads one by its name |
+| `store.py`, `presence.py` | the entry points: the store, and the commands' probe for an existing store |
+| `first_tries.py`, `sweeping.py` | which transaction runs, and when |
+| `runner/` | how a client runs a transaction: retries, checks of the tables, threads, kept connections |
+| `calls/` | the transactions |
+| `rows/` | the reading and writing of each table, inside a transaction |
+| `dialect/` | what a database must provide |
+| `losses/` | the evidence of lost data: the marker, witnesses and scans |
+| `schema/` | the tables, their creation, and the statements that all databases share |
+| `connections/` | deadlines, pipelines and the drivers' errors, without knowledge of any table |
+
+The ledger may use any module that does not lead to `schema/tables.py`. So that it can, no `__init__.py` here imports a module.
 """

@@ -1,6 +1,6 @@
 """The choice of the cheapest transaction, and of its thread, for the first try of a call to a SQL store.
 
-    a lock on one key that may be uncontended    the database's fast path (`uncontended/`)
+    a lock on one key that may be uncontended    the database's fast path (`dialect/fast_path.py`)
     any other call, or if that path declines     the general transaction (`calls/`)
 
 Invariant: a blocking caller's own thread sends only transactions that the server finishes without it, because a signal handler may
@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, TypeVarTuple
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.calls import acquires, endings
-from holdfast.stores.sql.connections.batches import run_batch
-from holdfast.stores.sql.connections.database import Database, DiskFull
-from holdfast.stores.sql.uncontended.base import has_current_tables
+from holdfast.stores.sql.dialect.fast_path import has_current_tables
+from holdfast.stores.sql.runner.batches import run_batch
+from holdfast.stores.sql.runner.database import Database, DiskFull
 from holdfast.table.outcomes import Granted
 
 if TYPE_CHECKING:

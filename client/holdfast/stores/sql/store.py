@@ -6,7 +6,7 @@ Invariants:
 * If a hold is missing while its session lives, and was not forced, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have threads of their own, so that neither an acquire nor a renewal that hangs delays them. The row cleanup
-  (`sweeping.py`) has its own thread too, unless the connections are limited (`connections/budget.py`).
+  (`sweeping.py`) has its own thread too, unless the connections are limited (`runner/budget.py`).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.direct_calls import DirectCalls
-from holdfast.stores.sql import obsolete_rows, sweeping
+from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import (
     acquires,
     claims,
@@ -36,16 +36,16 @@ from holdfast.stores.sql.calls import (
     export_import,
     forcing,
     listings,
+    loss_checks,
+    obsolete_rows,
     polls,
     reads,
     session_calls,
 )
-from holdfast.stores.sql.connections.database import Database, DiskFull
-from holdfast.stores.sql.connections.renewal_threads import create_renewal_threads
-from holdfast.stores.sql.connections.wake_sockets import WakeSockets
 from holdfast.stores.sql.first_tries import FirstTries
-from holdfast.stores.sql.losses import detection
-from holdfast.stores.sql.rows import forces, periods
+from holdfast.stores.sql.rows import forces, key_rows, periods
+from holdfast.stores.sql.runner.database import Database, DiskFull
+from holdfast.stores.sql.runner.renewal_threads import create_renewal_threads
 from holdfast.stores.transport import Store, convert_acquire
 from holdfast.stores.waiting import PollResult, QueuedAcquireState, wait_for_grant
 from holdfast.table import outcomes
@@ -115,7 +115,7 @@ class SqlStore(Store):
         self._marking: asyncio.Future[None] | None = None
         self._first_tries = FirstTries(self._database, self._work)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
-        self._wake_sockets = WakeSockets(self._wakes.wake)
+        self._wakeup_receiver = self._database.dialect.create_wakeup_receiver(self._wakes.wake)
         listen = self._database.dialect.prepare_listener(address, self._engine)
         self._listener = listen(self._database.watchdog, self._wakes, clock) if listen else None
 
@@ -149,7 +149,7 @@ class SqlStore(Store):
             forced = forces.find_forced_tokens(connection, session, missing)
             if missing == forced:
                 return session_calls.renew_session(connection, session), forced
-            session_calls.require_live_session(session_calls.read_session(connection, session))
+            key_rows.require_live_session(session_calls.read_session(connection, session))
             session_calls.expire_session(connection, session)
             return None, forced
 
@@ -183,8 +183,8 @@ class SqlStore(Store):
             return decide(partial(self._poll_unless_blocked, request, number))
 
         async def listen() -> bool:
-            if self._database.dialect.has_wake_sockets:
-                self._wake_sockets.listen(request.session)
+            if self._wakeup_receiver is not None:
+                self._wakeup_receiver.listen(request.session)
             return self._listener is not None and await self._listener.ensure_listening()
 
         granted = await wait_for_grant(
@@ -261,7 +261,7 @@ class SqlStore(Store):
                 return views.SessionAgesView(
                     await self._read_txn(reads.read_session_ages, owner_prefix)
                 )
-        return await self._read_txn(detection.list_periods)
+        return await self._read_txn(loss_checks.list_periods)
 
     async def _resolve_closed_key(self, call: Resolve, guard: ResolveIfUnchanged | None) -> bool:
         done = DoneResult(call.result, call.retain_ms) if isinstance(call, ResolveDone) else None
@@ -334,7 +334,8 @@ class SqlStore(Store):
     async def aclose(self) -> None:
         """Stop the listener and the worker threads, and close all connections."""
         self._sweeper.close()
-        self._wake_sockets.close()
+        if self._wakeup_receiver is not None:
+            self._wakeup_receiver.close()
         if self._listener is not None:
             await self._listener.aclose()
         self._wakes.wake_all()

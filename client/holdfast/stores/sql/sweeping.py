@@ -1,6 +1,7 @@
 """The sweep, a background job that deletes obsolete SQL rows. All clients of a database share its schedule and progress.
 
-Every minute a round starts, which passes over each kind of obsolete rows (`obsolete_rows.py`) in batches with pauses between them.
+Every minute a round starts, which passes over each kind of obsolete rows (`calls/obsolete_rows.py`) in batches with pauses
+between them.
 
 Invariants:
 * One client at a time runs a batch, on a thread of its own. It claims the batch in `holdfast_store.swept_ms` and saves its progress
@@ -26,11 +27,11 @@ from holdfast.errors import Unsuitable
 from holdfast.runtime.background import start_task
 from holdfast.runtime.logs import log
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal
-from holdfast.stores.sql import obsolete_rows
+from holdfast.stores.sql.calls import obsolete_rows
+from holdfast.stores.sql.calls.obsolete_rows import Batch
 from holdfast.stores.sql.calls.reads import read_clock_ms
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.losses.inspection import has_rows
-from holdfast.stores.sql.obsolete_rows import Batch
 from holdfast.stores.sql.schema.tables import locks, now_ms, requests, store
 from holdfast.wire import MS_PER_SECOND
 
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 
     from holdfast.runtime.clock import Clock
     from holdfast.runtime.threads import DaemonThreadPool
-    from holdfast.stores.sql.connections.database import Database
+    from holdfast.stores.sql.runner.database import Database
 
 
 T = TypeVar("T")

@@ -14,10 +14,10 @@ from typing import Any
 
 from holdfast.errors import NotAcquired
 from holdfast.lock import Lock
-from holdfast.stores.sql.calls import lost_leases
-from holdfast.stores.sql.dialects.mysql import MysqlDialect
-from holdfast.stores.sql.losses import detection, mysql_signs
+from holdfast.stores.sql.calls import loss_checks, lost_leases
 from holdfast.stores.sql.losses.markers import Loss
+from holdfast.stores.sql.mysql import signs as mysql_signs
+from holdfast.stores.sql.mysql.dialect import MysqlDialect
 from holdfast_coordinator.node.forwarding import OperationForwarder
 from holdfast_coordinator.raft.core import message_filter, messages
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
@@ -222,7 +222,7 @@ UNIT_TESTED_MUTANTS = (
            (Lock, "__aenter__", _enters_anyway), (Lock, "__aexit__", _leaves_anyway), weakens="G10",
            test="tests/client/locking/test_acquire.py::test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_run"),
     Mutant("drop-unnoticed", "a SQL store takes its dropped tables for new ones",
-           (detection, "_find_loss", lambda *_, **__: None), weakens="once",
+           (loss_checks, "_find_loss", lambda *_, **__: None), weakens="once",
            test="tests/jepsen/workload/test_lost_records.py::test_dropped_tables_charge_nothing_twice_with_verify"),
     Mutant("no-pause-after-loss", "a SQL store grants a lost lock while its holder still works",
            (lost_leases, "_find_pause_left", lambda *_: 0), weakens="once",

@@ -30,16 +30,24 @@ from sqlalchemy import insert
 
 from holdfast.stores import base
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
-from holdfast.stores.sql.calls import attempts, endings, lost_leases
-from holdfast.stores.sql.calls.session_calls import require_live_session
+from holdfast.stores.sql.calls import endings, lost_leases
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, first_value, send
-from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows import generations, groups, key_rows, once_rows, outcomes, shares
+from holdfast.stores.sql.dialect import get_dialect
+from holdfast.stores.sql.rows import (
+    attempts,
+    generations,
+    groups,
+    key_rows,
+    once_rows,
+    outcomes,
+    shares,
+)
 from holdfast.stores.sql.rows.access import can_use, require_sharing, require_table
 from holdfast.stores.sql.rows.details import HoldDetails, WaitDetails, encode_details
-from holdfast.stores.sql.rows.key_rows import notify_waiters
+from holdfast.stores.sql.rows.key_rows import notify_waiters, require_live_session
 from holdfast.stores.sql.rows.periods import decode_periods
-from holdfast.stores.sql.rows.statements import (
+from holdfast.stores.sql.schema import tables
+from holdfast.stores.sql.schema.statements import (
     COUNT_WAITERS_AHEAD,
     ENQUEUE,
     EXTEND_WAIT,
@@ -47,7 +55,6 @@ from holdfast.stores.sql.rows.statements import (
     READ_WAIT_LEFT,
     READ_WAITERS,
 )
-from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
 from holdfast.table.rules.refusals import limit_conflict_refusal
 

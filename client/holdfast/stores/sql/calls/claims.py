@@ -8,9 +8,9 @@ from sqlalchemy import func, select
 
 from holdfast.protocol.claims import Claims, HoldClaim, WaitClaim
 from holdfast.stores.sql.connections.pipeline import send
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import key_rows, shares
-from holdfast.stores.sql.rows.statements import DEQUEUE
+from holdfast.stores.sql.schema.statements import DEQUEUE
 from holdfast.stores.sql.schema.tables import locks, queue, requests, sessions
 
 if TYPE_CHECKING:

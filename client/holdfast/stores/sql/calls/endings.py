@@ -15,25 +15,28 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec.structs import replace
 
 from holdfast.stores.base import Refusal, Work, convert_table_refusal, not_held_refusal
-from holdfast.stores.sql.calls import attempts, reads
-from holdfast.stores.sql.calls.session_calls import (
-    read_session,
-    require_live_session,
-    send_session_query,
-)
+from holdfast.stores.sql.calls import reads
+from holdfast.stores.sql.calls.session_calls import read_session, send_session_query
 from holdfast.stores.sql.connections.pipeline import first_row, send
-from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows import generations, groups, key_rows, once_rows, outcomes, shares
+from holdfast.stores.sql.dialect import get_dialect
+from holdfast.stores.sql.rows import (
+    attempts,
+    generations,
+    groups,
+    key_rows,
+    once_rows,
+    outcomes,
+    shares,
+)
 from holdfast.stores.sql.rows.access import can_use, require_table
-from holdfast.stores.sql.rows.key_rows import notify_waiters
+from holdfast.stores.sql.rows.key_rows import notify_waiters, require_live_session
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
-from holdfast.stores.sql.rows.statements import LOCK_HOLD
+from holdfast.stores.sql.schema.statements import LOCK_HOLD
 from holdfast.stores.sql.schema.tables import records
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
 from holdfast.table.once.attempts import check_mark_fits
 from holdfast.table.once.resolution import classify_pending, decide_guard, decide_resolution
-from holdfast.table.operations import ResolveIfUnchanged
 from holdfast.table.outcomes import Ended, Previous
 from holdfast.wire import Code
 
@@ -43,7 +46,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Row
 
     from holdfast.stores.base import DoneResult
-    from holdfast.table.operations import MarkAttempt, ReleaseOutcome
+    from holdfast.table.operations import MarkAttempt, ReleaseOutcome, ResolveIfUnchanged
 
 
 class Resolution(NamedTuple):

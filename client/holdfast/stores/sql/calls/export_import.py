@@ -14,15 +14,14 @@ import sqlalchemy as sa
 
 from holdfast.errors import Unsuitable
 from holdfast.protocol.views import RecordPageView
-from holdfast.stores.sql.calls import attempts
+from holdfast.stores.sql.calls import loss_checks
 from holdfast.stores.sql.calls.reads import read_clock_ms
-from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.losses import detection
-from holdfast.stores.sql.rows import generations, key_rows, once_rows, periods
+from holdfast.stores.sql.dialect import get_dialect
+from holdfast.stores.sql.rows import attempts, generations, key_rows, once_rows, periods
 from holdfast.stores.sql.rows.access import has_table, require_table
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
-from holdfast.stores.sql.rows.statements import LIVE_WAITERS, NEVER_HELD
 from holdfast.stores.sql.schema import tables
+from holdfast.stores.sql.schema.statements import LIVE_WAITERS, NEVER_HELD
 from holdfast.stores.sql.schema.tables import locks, queue
 from holdfast.table.once import portable_records, verification
 from holdfast.table.once.portable_records import ImportDecision
@@ -51,7 +50,7 @@ def _begin_transfer(connection: Connection) -> None:
 def export_records(connection: Connection, query: RecordsQuery) -> RecordPageView:
     """Return one page of `once` records for export. `query.limit` bounds the keys examined, so a page may have fewer records."""
     _begin_transfer(connection)
-    floor = 0 if query.after else detection.read_token_ceiling(connection)
+    floor = 0 if query.after else loss_checks.read_token_ceiling(connection)
     if not has_table(connection, tables.records):
         return RecordPageView([], None, floor)
     renewed = []

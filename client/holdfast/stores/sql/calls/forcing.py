@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import select
 
 from holdfast.stores.base import not_held_refusal
-from holdfast.stores.sql.calls import attempts
-from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows import forces, groups, key_rows, once_rows, shares
+from holdfast.stores.sql.dialect import get_dialect
+from holdfast.stores.sql.rows import attempts, forces, groups, key_rows, once_rows, shares
 from holdfast.stores.sql.rows.access import require_sharing
 from holdfast.stores.sql.schema.tables import locks
 from holdfast.table.outcomes import ForceReleased, Previous

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import and_, update
 
-from holdfast.stores.sql import obsolete_rows
+from holdfast.stores.sql.calls import obsolete_rows
+from holdfast.stores.sql.calls.obsolete_rows import Found
 from holdfast.stores.sql.calls.reads import read_clock_ms
-from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.obsolete_rows import Found
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import due_rows, once_codec, once_rows
 from holdfast.stores.sql.rows.access import has_table
 from holdfast.stores.sql.schema.tables import records

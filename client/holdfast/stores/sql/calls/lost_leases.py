@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import func, select
 
 from holdfast.stores.base import Refusal
-from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS
+from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS, OTHER_LEASE_MS_MAX
 from holdfast.stores.sql.schema.tables import sessions
 from holdfast.table.once.verification import find_period
 from holdfast.wire import MS_PER_SECOND, Code
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
     from holdfast.table.once.verification import Periods
 
-OTHER_LEASE_MS_MAX: Final = 60_000
 RETRY_AFTER_MS_MAX: Final = 500
 
 

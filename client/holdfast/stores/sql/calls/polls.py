@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import Select, and_, bindparam, case, false, func, select
 
 from holdfast.stores.sql.connections.pipeline import ensure_transaction, send
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import groups, once_rows
 from holdfast.stores.sql.rows.access import can_use
-from holdfast.stores.sql.rows.lookups import select_by_index
-from holdfast.stores.sql.rows.statements import (
+from holdfast.stores.sql.schema.lookups import select_by_index
+from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
     LIVE_WAITERS,
     SOME_KEYS,

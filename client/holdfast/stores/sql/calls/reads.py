@@ -22,7 +22,7 @@ from holdfast.stores.sql.rows import groups, key_rows, once_rows, outcomes, shar
 from holdfast.stores.sql.rows.access import can_share, can_use
 from holdfast.stores.sql.rows.details import describe_holder
 from holdfast.stores.sql.rows.generations import read_generations
-from holdfast.stores.sql.rows.statements import (
+from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
     IS_SESSION_ALIVE,
     LIVE_WAITERS,

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from sqlalchemy import bindparam, delete, select, update
 
 from holdfast.stores.base import Refusal, session_gone_refusal
-from holdfast.stores.sql.calls.attempts import end_attempts_without_outcome
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import groups, key_rows, shares
 from holdfast.stores.sql.rows.access import can_use
-from holdfast.stores.sql.rows.key_rows import SessionOverdue, notify_waiters
-from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, LOCK_SESSION, SELECT_SESSION
+from holdfast.stores.sql.rows.attempts import end_attempts_without_outcome
+from holdfast.stores.sql.rows.key_rows import SessionOverdue, notify_waiters, require_live_session
+from holdfast.stores.sql.schema.statements import IS_SESSION_ALIVE, LOCK_SESSION, SELECT_SESSION
 from holdfast.stores.sql.schema.tables import locks, now_ms, queue, records, requests, sessions
 from holdfast.wire import Code
 
@@ -150,14 +150,3 @@ def read_session(connection: Connection, session: str) -> Row[Any] | None:
 def send_session_query(connection: Connection, session: str) -> Rows:
     """Query the row of `session` and the database's time. In pipeline mode, the query may be deferred until its result is read."""
     return send(connection, SELECT_SESSION, {"a_session": session})
-
-
-def require_live_session(session: Row[Any] | None) -> Row[Any]:
-    """Return a session's row, or raise `Refusal` if the session is unknown or has ended."""
-    if session is None:
-        raise session_gone_refusal(None)
-    if session.ended is not None:
-        raise session_gone_refusal(session.ended)
-    if session.deadline_ms <= session.now:
-        raise SessionOverdue(session.id)
-    return session

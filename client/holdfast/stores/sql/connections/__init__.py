@@ -1,1 +1,4 @@
-"""Database connections: engines, pools, pipelined statements and notifications. The ledger uses the engines and pools too."""
+"""What the connections to all databases share: deadlines, pipelined statements, and the classification of errors.
+
+Begin with `pipeline.py`, through which most statements are sent. Nothing here knows a table, so the ledger uses it too.
+"""

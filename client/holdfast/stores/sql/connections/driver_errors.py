@@ -12,6 +12,10 @@ if TYPE_CHECKING:
 READ_ONLY_STATE: Final = "25006"
 """The SQLSTATE for a write in a read-only transaction."""
 READ_ONLY_SERVER: Final = "the server is read-only, as a replica is; use the address of the primary"
+OTHER_SERVER: Final = (
+    "holdfast: the server has restarted or changed, so the client checks its tables again"
+)
+"""The message with which a transaction behind a pooler fails on another server (`postgresql/poolers.py`)."""
 DEADLOCK_STATES: Final = ("40001", "40P01")
 """The SQLSTATEs of a transaction that was rolled back in favor of another: serialization failure and deadlock."""
 
@@ -120,6 +124,11 @@ def is_table_altered(error: DBAPIError) -> bool:
     return (
         state in ("42P10", "42703") if state else any(each in str(error.orig) for each in on_sqlite)
     )
+
+
+def has_met_other_server(error: DBAPIError) -> bool:
+    """Return whether a transaction has failed because the pooler no longer leads to the server whose tables were checked."""
+    return OTHER_SERVER in describe_driver_error(error)
 
 
 def describe_driver_error(error: Exception) -> str:

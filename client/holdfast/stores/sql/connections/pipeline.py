@@ -2,8 +2,8 @@
 
 `send` may only queue its statement. The queue is run, in order, before a result is read, before any other statement of the
 connection, and with the commit. So a transaction behaves as if each statement had run when it was sent, except that its error
-is raised later. psycopg and PyMySQL have a queue (`libpq_pipeline.py`, `mysql_pipeline.py`); with SQLite (`sqlite_pipeline.py`)
-and other drivers, `send` executes at once.
+is raised later. psycopg and PyMySQL have a queue (`postgresql/pipeline.py`, `mysql/pipeline.py`); with SQLite
+(`sqlite/pipeline.py`) and other drivers, `send` executes at once.
 """
 
 from __future__ import annotations

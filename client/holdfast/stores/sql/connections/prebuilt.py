@@ -49,6 +49,29 @@ class Pipeline(Protocol):
         """Drop the statements of an abandoned transaction."""
 
 
+class BatchPipeline(Pipeline, Protocol):
+    """A pipeline that can also send a whole transaction, which the server finishes by itself. Only PostgreSQL has one."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the connection works, and has neither unsent statements nor unread results."""
+
+    def may_be_closed(self) -> bool:
+        """Return whether the server has sent something to this idle connection, as it does when it closes it."""
+
+    def run_unattended(
+        self,
+        seconds: float,
+        connection: Connection,
+        statements: Sequence[Executable],
+        values: Mapping[str, Any],
+    ) -> Any:
+        """Run statements as one transaction within `seconds`, and return the last one's row or None."""
+
+    def finish_abandoned(self, connection: Connection, *, may_wait: bool) -> None:
+        """Make the connection ready again after `run_unattended`, or invalidate it."""
+
+
 class QueuedStatement:
     """A statement queued in a pipeline. Iterating over it runs the pipeline if necessary, and yields the statement's rows."""
 

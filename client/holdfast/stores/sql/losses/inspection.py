@@ -8,7 +8,7 @@ import sqlalchemy as sa
 
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.losses.markers import RECORDS_LOST, Loss
-from holdfast.stores.sql.rows.statements import FLAG_SEPARATOR
+from holdfast.stores.sql.schema.statements import FLAG_SEPARATOR
 from holdfast.stores.sql.schema.tables import locks, records, sessions
 
 if TYPE_CHECKING:

@@ -1,6 +1,7 @@
 """The marker of a SQL store: a reserved row that records the store's database, table file and server.
 
-A store that no longer matches its marker was restored, copied or emptied, and may have lost records; `detection.py` acts on that.
+A store that no longer matches its marker was restored, copied or emptied, and may have lost records.
+`calls/loss_checks.py` acts on that.
 
 Reserved rows are in `holdfast_requests`. That needs no DDL, and earlier releases reach the rows of that table only through a
 session, so they neither list nor sweep them.
@@ -34,6 +35,8 @@ CHECKED_STAMP: Final = "holdfast_stamp"
 """The key in `Connection.info` of the value that `current_stamp` has while the store matches the last checked marker."""
 CHECKED_PAUSE_MS: Final = "holdfast_pause_ms"
 """The key in `Connection.info` of the last checked marker's `pause_start_ms`. It is absent while a client has only read."""
+OTHER_LEASE_MS_MAX: Final = 60_000
+"""The longest lease of another session that lengthens the pause after a loss (`calls/lost_leases.py`)."""
 TOKENS_DRAWN_MAX: Final = 1_000_000
 """The most tokens that a role without the right to set the counter skips by drawing them, which takes less than a second."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import Unsuitable
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.schema.tables import EXTENSIONS, generations, records
 
 if TYPE_CHECKING:

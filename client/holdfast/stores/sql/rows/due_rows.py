@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from sqlalchemy import and_, or_, select
 
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows.once_codec import CHECK_MARK, DOUBT_MARK
 from holdfast.stores.sql.schema.tables import IS_IN_DUE_INDEX, due_index, records
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import bindparam, select, update
 
 from holdfast.stores.sql.connections.pipeline import Rows, send
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows.access import has_table, require_table
-from holdfast.stores.sql.rows.statements import SOME_KEYS
+from holdfast.stores.sql.schema.statements import SOME_KEYS
 from holdfast.stores.sql.schema.tables import generations, now_ms
 from holdfast.table.once.generations import RETAIN_MS
 

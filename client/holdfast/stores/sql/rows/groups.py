@@ -30,9 +30,13 @@ from holdfast.stores.sql.connections.pipeline import first_row, send
 from holdfast.stores.sql.rows import key_rows, shares
 from holdfast.stores.sql.rows.access import can_share
 from holdfast.stores.sql.rows.details import HoldDetails, decode_hold_details, encode_details
-from holdfast.stores.sql.rows.lookups import unindexed
-from holdfast.stores.sql.rows.statements import GRANT_KEYS_WITH_DETAILS, GROUP_PREFIX, LOCK_SESSION
 from holdfast.stores.sql.schema import tables
+from holdfast.stores.sql.schema.lookups import unindexed
+from holdfast.stores.sql.schema.statements import (
+    GRANT_KEYS_WITH_DETAILS,
+    GROUP_PREFIX,
+    LOCK_SESSION,
+)
 from holdfast.stores.sql.schema.tables import locks, now_ms, sessions
 from holdfast.table.outcomes import Previous
 

@@ -13,9 +13,9 @@ from sqlalchemy import update
 
 from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.connections.pipeline import send
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows.details import HoldDetails, describe_holder, encode_details
-from holdfast.stores.sql.rows.statements import (
+from holdfast.stores.sql.schema.statements import (
     FLAG_SEPARATOR,
     GRANT_KEYS,
     GRANT_KEYS_WITH_DETAILS,
@@ -51,6 +51,17 @@ class SessionOverdue(Refusal):
         expired = session_gone_refusal("expired")
         super().__init__(expired.code, expired.detail, **expired.extra)
         self.session = session
+
+
+def require_live_session(session: Row[Any] | None) -> Row[Any]:
+    """Return a session's row, or raise `Refusal` if the session is unknown or has ended."""
+    if session is None:
+        raise session_gone_refusal(None)
+    if session.ended is not None:
+        raise session_gone_refusal(session.ended)
+    if session.deadline_ms <= session.now:
+        raise SessionOverdue(session.id)
+    return session
 
 
 def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:

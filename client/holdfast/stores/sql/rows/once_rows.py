@@ -15,13 +15,13 @@ from sqlalchemy import and_, bindparam, case, func, null, or_, select
 
 from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
 from holdfast.stores.sql.rows import once_codec
 from holdfast.stores.sql.rows.access import can_use
-from holdfast.stores.sql.rows.lookups import look_up, select_by_index, unindexed
 from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
-from holdfast.stores.sql.rows.statements import (
+from holdfast.stores.sql.schema.lookups import look_up, select_by_index, unindexed
+from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
     IS_LOCK_OF_RECORD,
     IS_UNSETTLED,

@@ -16,13 +16,13 @@ from sqlalchemy import and_, bindparam, delete, func, insert, select, update
 
 from holdfast.stores import base
 from holdfast.stores.base import Refusal, StoreAcquireRequest
-from holdfast.stores.sql.calls.attempts import describe_repeated_grant
-from holdfast.stores.sql.calls.session_calls import require_live_session
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import forces, shares
+from holdfast.stores.sql.rows.attempts import describe_repeated_grant
 from holdfast.stores.sql.rows.details import WaitDetails, decode_wait_details
-from holdfast.stores.sql.rows.statements import DEQUEUE, IS_THE_REQUEST, bind_all_columns, inline
+from holdfast.stores.sql.rows.key_rows import require_live_session
+from holdfast.stores.sql.schema.statements import DEQUEUE, IS_THE_REQUEST, bind_all_columns, inline
 from holdfast.stores.sql.schema.tables import locks, requests, sessions
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code

@@ -13,7 +13,7 @@ import msgspec
 from sqlalchemy import select
 
 from holdfast.stores.base import convert_table_refusal
-from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.losses.markers import PERIODS_ROW, STORED_PERIODS, is_reserved_row
 from holdfast.stores.sql.rows.reserved_rows import write_reserved_row

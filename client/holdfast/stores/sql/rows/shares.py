@@ -10,8 +10,8 @@ from sqlalchemy import and_, bindparam, delete, insert, select
 from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.rows.access import can_share
 from holdfast.stores.sql.rows.details import HoldDetails, describe_holder, encode_details
-from holdfast.stores.sql.rows.lookups import select_by_index
-from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, bind_all_columns
+from holdfast.stores.sql.schema.lookups import select_by_index
+from holdfast.stores.sql.schema.statements import IS_SESSION_ALIVE, bind_all_columns
 from holdfast.stores.sql.schema.tables import locks, now_ms, sessions, shares
 from holdfast.table.limits.definitions import REPORTED_HOLDERS_MAX
 

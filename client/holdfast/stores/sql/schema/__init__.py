@@ -1,1 +1,1 @@
-"""The definition, creation and migration of the SQL tables, and the choice of their PostgreSQL schema."""
+"""The store's tables, their creation and migration, and the statements that all databases share. Begin with `tables.py`."""

@@ -1,6 +1,6 @@
 """The table definitions of the SQL store, and their creation.
 
-Tables are created on first use (`migration.py`, `mysql_tables.py`). `holdfast_store` has the schema version.
+Tables are created on first use (`migration.py`, `mysql/tables.py`). `holdfast_store` has the schema version.
 Times are milliseconds of the database's clock, so clients need not agree on the time. `sweeping.py` keeps the tables bounded.
 """
 
@@ -14,7 +14,7 @@ from sqlalchemy.sql.functions import FunctionElement
 
 from holdfast import wire
 from holdfast.stores.base import Refusal
-from holdfast.stores.sql.schema.mysql_types import ExactText, MediumBlob, MediumText
+from holdfast.stores.sql.schema.column_types import ExactText, MediumBlob, MediumText
 from holdfast.stores.sql.schema.namespaces import TableSet
 from holdfast.wire import Code
 
@@ -190,7 +190,7 @@ EXTENSIONS: Final = (DETAILS_COLUMN, shares.name)
 """The column and the table that shared locks need. A store is complete without them, so their absence is no sign of lost data."""
 SEQUENCES: Final = (tokens, numbers)
 ORIGIN: Final = "holdfast_origin"
-"""The name of the domain that `postgres_tables.py` describes, and of the procedure that `mysql_tables.py` does."""
+"""The name of the domain that `postgresql/tables.py` describes, and of the procedure that `mysql/tables.py` does."""
 
 TABLE_SET: Final = TableSet(
     title="lock tables",

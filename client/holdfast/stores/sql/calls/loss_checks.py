@@ -1,0 +1,303 @@
+"""Detection of possible data loss in a SQL store. After a loss, a verification period starts and fencing tokens skip ahead.
+
+A client checks before its first transaction on a server or file, after losing a connection, and whenever a transaction raises
+`LossSuspected`. The marker, a row that records the database's identity (`markers.py`), is compared with the actual database
+(`Dialect`). The latest token is compared with copies kept outside the database (`losses/witnesses.py`).
+
+Invariants:
+* Checks that write exclude each other, and one transaction writes the period and the new marker. So a loss starts one period,
+  however many clients notice it.
+* A client whose check has not committed grants nothing.
+* A client that has only read records nothing. It reports what the next check will find.
+* Tokens skip ahead after every restart of a server, because it may have been started from an older copy of its disk.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import sqlalchemy as sa
+from msgspec.structs import replace
+from sqlalchemy.util import memoized_property
+
+from holdfast.errors import Unsuitable
+from holdfast.protocol.record_calls import build_periods_view
+from holdfast.runtime.logs import log
+from holdfast.stores.fence_recovery import next_fence
+from holdfast.stores.sql.calls.reads import read_clock_ms
+from holdfast.stores.sql.dialect import get_dialect
+from holdfast.stores.sql.losses import inspection, markers
+from holdfast.stores.sql.losses.markers import (
+    RECORDS_LOST,
+    TABLES_LOST,
+    Loss,
+    LossSuspected,
+    Marker,
+    StoredMarker,
+)
+from holdfast.stores.sql.losses.witnesses import Witness, Witnesses
+from holdfast.stores.sql.rows import periods, reserved_rows
+from holdfast.stores.sql.rows.access import can_use
+from holdfast.stores.sql.schema import tables
+from holdfast.stores.sql.schema.tables import store
+from holdfast.table.once import verification
+from holdfast.table.outcomes import Granted, Imported
+from holdfast.wire import PRECAUTION_PERIOD, TTL_MS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from sqlalchemy import Connection
+
+    from holdfast.protocol.views import PeriodsView
+    from holdfast.table.once.verification import Periods
+
+
+FENCES_LOST_MAX: Final = 100_000
+"""The number of tokens skipped after a restart or loss, which protects a counter that cannot follow the clock."""
+
+_DISPLACED: Final = Loss("missing_tables", "the tables were dropped from another schema")
+
+
+class _Findings:
+    """The inputs of a check for lost data. `stored` is the database identity saved earlier, and `here` is the current identity."""
+
+    def __init__(self, connection: Connection, witnesses: Witnesses) -> None:
+        self.connection = connection
+        self.dialect = get_dialect(connection)
+        self.file = witnesses.file = self.dialect.find_witness_file(connection)
+        self.witnesses = witnesses.read()  # first, because other threads may go on granting
+        self.stored = reserved_rows.read_marker(connection)
+        known = Marker(secrets.token_hex(8)) if self.stored is None else self.stored.marker
+        self.here = self.dialect.identify_store(connection, known)
+
+    @memoized_property
+    def last_token(self) -> int:
+        """Read the highest token so far. This is done on demand, because a role that only reads may lack access to the counter."""
+        return self.dialect.read_last_token(self.connection)
+
+
+class LossDetector:
+    """One client's detector of data that the database has lost through a restore, a failover or dropped tables."""
+
+    def __init__(self, shown: str, fence_floor: int) -> None:
+        self._shown = shown
+        self._fence_floor = fence_floor
+        self._checked: Marker | None = None
+        self._witnesses = Witnesses()
+
+    # -- in every transaction
+
+    def watch(self, connection: Connection) -> None:
+        """Make a new transaction raise `LossSuspected` if the database's identity has changed since the last check for lost data.
+
+        On SQLite the comparison runs at once. On a server it is part of a later statement, which saves a round trip.
+        """
+        checked = self._checked
+        if checked is None:
+            raise LossSuspected
+        connection.info[markers.CHECKED_PAUSE_MS] = checked.pause_start_ms
+        get_dialect(connection).watch(connection, checked, self._witnesses)
+
+    def note_outcome(self, outcome: object) -> None:
+        """Save the token of a committed grant or import outside the database, to detect a later restore of an older copy."""
+        if self._checked is not None and isinstance(outcome, Granted | Imported):
+            token = outcome.token if isinstance(outcome, Granted) else outcome.floor
+            self._witnesses.note(Witness(self._checked.id, token))
+
+    # -- while the database is prepared
+
+    def confirm(self, connection: Connection) -> Callable[[], None] | None:
+        """Check for lost data without writing. Return a callback to run after the commit, or None if `check` must run.
+
+        No lock is needed: if another client records a loss meanwhile, this client's next grant notices and checks again.
+        """
+        found = _Findings(connection, self._witnesses)
+        if (
+            found.stored != StoredMarker(found.here, is_copy=False)
+            or found.last_token < self._fence_floor
+            or _find_step_back(found, is_new=False)
+        ):
+            return None
+        return partial(self._accept, found.here, found.here.loss_token, None, None)
+
+    def check(
+        self, connection: Connection, *, is_new: bool, created: frozenset[str], is_displaced: bool
+    ) -> Callable[[], None]:
+        """Check for lost data, and start a verification period and skip fencing tokens as needed. Return a post-commit callback.
+
+        Args:
+            connection: The transaction that sets up the tables. Only one client at a time runs such a transaction.
+            is_new: Whether the row of `holdfast_store` was missing.
+            created: The names of the tables that were missing.
+            is_displaced: Whether the address may have led to tables in another schema, which were dropped.
+        """
+        found = _Findings(connection, self._witnesses)
+        loss = _find_loss(found, is_new=is_new, created=created)
+        if is_new and is_displaced:
+            loss = loss or _DISPLACED
+        marker, warning = _raise_tokens(found, is_new=is_new, is_lost=loss is not None)
+        if denial := found.dialect.raise_token_floor(connection, self._fence_floor):
+            raise Unsuitable(denial)
+        if loss is not None:
+            token = periods.change_periods(connection, partial(_start_period, loss))
+            if loss == found.dialect.loss_of_new_store:
+                loss = None  # it needs no warning, and imported doubts keep their ages
+            else:
+                marker = _record_loss(marker, loss, token, read_clock_ms(connection))
+        marker, proven = found.dialect.seal_store(connection, marker, self._witnesses)
+        if found.stored != StoredMarker(marker, is_copy=False):
+            marker = reserved_rows.write_marker(connection, marker)
+        return partial(self._accept, marker, proven, loss, warning)
+
+    def _accept(self, marker: Marker, token: int, loss: Loss | None, warning: str | None) -> None:
+        self._witnesses.note(Witness(marker.id, token))
+        self._checked = marker
+        if loss is not None:
+            log.log(
+                logging.INFO if loss.is_unlikely else logging.WARNING,
+                "%s may have lost records: %s. A verification period has started, in which functions with verify=True "
+                "look before their first attempt; see `holdfast verification`",
+                self._shown,
+                loss.reason,
+            )
+        if warning is not None:
+            log.warning("%s may repeat fences: %s", self._shown, warning)
+
+
+def list_periods(connection: Connection) -> PeriodsView:
+    """Return the verification periods. A client that has only read includes the period that the next check will start."""
+    loss = None if markers.CHECKED_PAUSE_MS in connection.info else _predict_loss(connection)[1]
+    running, now = periods.read_periods(connection)
+    return build_periods_view(_start_period(loss, running, 1, now) if loss else running, now)
+
+
+def read_token_ceiling(connection: Connection) -> int:
+    """Return a number that is at least every token issued so far, even if the counter has not yet skipped those that it lost."""
+    if markers.CHECKED_PAUSE_MS in connection.info:
+        return get_dialect(connection).read_last_token(connection)
+    found, loss = _predict_loss(connection)
+    if loss is None and (found.stored is None or found.stored.marker == found.here):
+        return found.last_token
+    last = _find_highest_token(found)
+    return max(last + FENCES_LOST_MAX, next_fence(last, read_clock_ms(connection)))
+
+
+def _predict_loss(connection: Connection) -> tuple[_Findings, Loss | None]:
+    found = _Findings(connection, Witnesses())
+    is_new = tables.read_version(connection) is None
+    return found, _find_loss(found, is_new=is_new, created=frozenset())
+
+
+def _start_period(loss: Loss, running: Periods, number: int, now_ms: int) -> Periods:
+    number = PRECAUTION_PERIOD if loss.is_unlikely else number
+    return verification.start_after_loss(running, number, now_ms, loss.cause, loss.reason)
+
+
+def _record_loss(marker: Marker, loss: Loss, token: int, now_ms: int) -> Marker:
+    """Return `marker` with a loss that was found at `now_ms`. The pause after an earlier loss goes on."""
+    start_ms = int(min(now_ms, max(loss.renewable_until_ms, marker.pause_start_ms or 0)))
+    has_pause = now_ms - start_ms < TTL_MS_MAX
+    pause_ms = start_ms if has_pause and start_ms < now_ms and marker.server else None
+    marker = replace(marker, loss_ms=now_ms, is_loss_unlikely=not has_pause, pause_ms=pause_ms)
+    # After an unlikely loss, another client's witness may still prove a real one.
+    return marker if loss.is_unlikely else replace(marker, loss_token=token, skipped=(0, 0))
+
+
+def _find_loss(found: _Findings, *, is_new: bool, created: frozenset[str]) -> Loss | None:
+    """Return the first likely sign of lost data, or else an unlikely one, with the longest pause that any sign calls for."""
+    found.dialect.tune_for(found.connection, "scans")
+    signs = list(_list_losses(found, is_new=is_new, created=created))
+    is_paused = any(each.renewable_until_ms for each in signs)
+    if not is_paused and (step_back := _find_step_back(found, is_new=is_new)):
+        signs.append(step_back)
+    if not signs:
+        return None
+    until_ms = max(each.renewable_until_ms for each in signs)
+    return min(signs, key=lambda each: each.is_unlikely)._replace(renewable_until_ms=until_ms)
+
+
+def _list_losses(found: _Findings, *, is_new: bool, created: frozenset[str]) -> Iterator[Loss]:
+    """Yield the signs of lost data in the database. It has no marker if it is new, was emptied, or is of an early release."""
+    connection = found.connection
+    lacked_tables = is_new or bool(created & tables.metadata.tables.keys())
+    if found.stored is not None:
+        yield from found.dialect.list_losses(connection, found.stored, found.here)
+        if lacked_tables:
+            yield TABLES_LOST
+        return
+    has_keys = inspection.has_rows(connection, tables.locks)
+    if found.here.server is not None:
+        row = connection.execute(sa.select(store.c.token, store.c.number)).first()
+        token, number = row or (0, 0)
+        # The sequence outlasts DROP TABLE and TRUNCATE.
+        if number or (not token and not has_keys and found.last_token):
+            yield TABLES_LOST
+        if found.dialect.were_tables_replaced(connection):
+            yield Loss("missing_tables", "the tables were dropped, or restored without their rows")
+    if has_keys and lacked_tables:
+        yield TABLES_LOST
+    if tables.records.name in created and (
+        tables.generations.name not in created or inspection.has_completed_key(connection)
+    ):
+        yield RECORDS_LOST
+    if found.dialect.loss_of_new_store is not None:
+        yield found.dialect.loss_of_new_store
+
+
+def _find_step_back(found: _Findings, *, is_new: bool) -> Loss | None:
+    """Return a `Loss` if the database has gone back in time, judged by the witnesses: copies of issued tokens kept outside it."""
+    here = found.here
+    for name, token in found.witnesses:
+        # A witness file gets its token 0 before the marker is committed.
+        if token < here.loss_token or (token == 0 and found.file is not None):
+            continue
+        if name != here.id:
+            if is_new:
+                return Loss("missing_tables", "the database or its tables were removed")
+            return Loss("restore", "the database was replaced")
+        if token > found.last_token or here.skipped[0] < token <= here.skipped[1]:
+            return Loss("restore", f"the database lacks token {token}, which it had issued")
+    if found.file is not None and here.has_witness_file and not found.file.path.exists():
+        reason = f"the database may be a copy, because {found.file.path.name} is missing beside it"
+        return Loss("restore", reason)
+    return None
+
+
+def _find_highest_token(found: _Findings) -> int:
+    has_records = bool(can_use(found.connection, tables.records))
+    stored = inspection.read_highest_stored_token(found.connection, has_records=has_records)
+    return max(found.last_token, stored, *[each.token for each in found.witnesses])
+
+
+def _raise_tokens(found: _Findings, *, is_new: bool, is_lost: bool) -> tuple[Marker, str | None]:
+    """Advance the fencing token counter past any tokens that the database may have issued and then forgotten.
+
+    Return the updated `Marker`, and a warning if the database role lacks the privilege to advance the counter far enough.
+    """
+    connection, dialect, here, last = found.connection, found.dialect, found.here, found.last_token
+    before = None if found.stored is None else found.stored.marker.server
+    is_new_run = here.server is not None and (before is None or before.run != here.server.run)
+    if not (is_lost or is_new_run or is_new):
+        return here, None
+    may_lack_tokens = is_lost
+    if here.server is not None:
+        # As in earlier releases, `token` names the server. `number` shows that the store has a marker.
+        known = connection.execute(sa.select(store.c.token)).scalar_one()
+        may_lack_tokens |= known not in (0, here.server.started_us)
+        connection.execute(sa.update(store).values(token=here.server.started_us, number=1))
+    if is_lost:
+        last = _find_highest_token(found)
+    is_skipping = may_lack_tokens and here.server is not None and last > 0
+    least = last + FENCES_LOST_MAX * is_skipping
+    by_clock = next_fence(last, read_clock_ms(connection)) - 1
+    # A counter that skipped past the clock would not be overtaken by it after the next loss.
+    floor = by_clock if by_clock > last else least
+    if denial := dialect.raise_token_floor(connection, floor):
+        floor = min(least, found.last_token + markers.TOKENS_DRAWN_MAX)
+        dialect.raise_token_floor(connection, floor)
+    warning = denial if is_lost else None
+    return replace(here, skipped=(found.last_token, floor)) if is_new_run else here, warning

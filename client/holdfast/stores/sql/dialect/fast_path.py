@@ -1,0 +1,64 @@
+"""The interface of a database's fast path for uncontended locks, and the requests that such a path may take.
+
+Contract: a fast path writes what the general transaction would write, and returns the same result. On any doubt it declines
+without changing a hold or a request, and the general transaction decides.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar
+
+from holdfast.stores.base import REQUESTS_REMEMBERED_MAX, StoreAcquireRequest
+from holdfast.stores.sql.schema.statements import has_details
+from holdfast.stores.sql.schema.tables import records
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
+    from holdfast.stores.sql.connections.pipeline import BatchRunner
+    from holdfast.table.outcomes import Granted
+
+
+class UncontendedLocks:
+    """The fast path of one client. This base class declines every call."""
+
+    is_decided_by_server: ClassVar[bool] = False
+    """Whether each call is one batch for `run`. A blocking caller's own thread may then make it."""
+
+    def can_acquire(self, request: StoreAcquireRequest) -> bool:
+        """Return whether `acquire` knows this kind of request."""
+        return False
+
+    def acquire(
+        self, connection: Connection, run: BatchRunner, request: StoreAcquireRequest
+    ) -> Granted | None:
+        """Grant a request for which `can_acquire` is true. Return None if the general transaction must decide."""
+        return None
+
+    def can_release(self, token: int) -> bool:
+        """Return whether `release` knows the hold `token`."""
+        return False
+
+    def release(self, connection: Connection, run: BatchRunner, session: str, token: int) -> bool:
+        """Release a hold without an outcome. Return False if the general transaction must decide."""
+        return False
+
+
+def is_plain_request(request: StoreAcquireRequest) -> bool:
+    """Return whether `request` is for one key, and has the default of every field that the fast paths do not know."""
+    known = StoreAcquireRequest(
+        request.session,
+        request.request_id,
+        request.keys[:1],
+        request.wait_ms,
+        request.settled,
+        request.owner,
+        request.context,
+    )
+    has_room = request.request_id - request.settled <= REQUESTS_REMEMBERED_MAX
+    return request == known and has_room
+
+
+def has_current_tables(connection: Connection) -> bool:
+    """Return whether the role could use `holdfast_records` and `hold_details` at the last check of the tables."""
+    return has_details(connection) and bool(connection.info[records.name])

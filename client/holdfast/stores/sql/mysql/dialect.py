@@ -1,0 +1,309 @@
+"""The SQL store on MySQL and MariaDB, which have no notifications, transactional DDL or UPDATE ... RETURNING.
+
+Invariants:
+* Tokens are AUTO_INCREMENT values of `holdfast_tokens`, so grants of different keys do not wait for each other. Each draw first
+  inserts the clock's value, which lifts the counter. So tokens rise whatever has happened to the tables.
+* No statement that locks or changes rows has a subquery, because InnoDB may lock the subquery's rows too.
+* No acquire locks its session's row, which would block the renewal. That is safe: the sweep deletes only long-ended sessions.
+* Every grant compares the sentinel row of `holdfast_records` (`tables.py`). Its FLOAT, which a dump rounds, shows restored
+  rows. Its time of the last loss shows that a running restore has put back an older marker.
+* An exact copy of that table shows only in its creation time, which takes MySQL half a millisecond to read. So a connection reads
+  it at most once in `REVIEW_SECONDS`.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+from msgspec.structs import replace
+from sqlalchemy.dialects import mysql
+from sqlalchemy.schema import CreateIndex
+
+from holdfast.connection.transport import NotSent
+from holdfast.errors import Unsuitable
+from holdfast.runtime.clock import BootClock
+from holdfast.runtime.logs import log
+from holdfast.stores.fence_recovery import FENCES_PER_MS
+from holdfast.stores.sql.connections import driver_errors, engines, pipeline
+from holdfast.stores.sql.connections.pipeline import Rows, first_value, send
+from holdfast.stores.sql.dialect.base import (
+    CONNECT_SECONDS,
+    IDLE_TIMEOUT_SECONDS,
+    LOCK_SECONDS,
+    Dialect,
+)
+from holdfast.stores.sql.losses import markers
+from holdfast.stores.sql.losses.markers import Loss, Server
+from holdfast.stores.sql.mysql import signs, tables
+from holdfast.stores.sql.mysql.tables import token_rows
+from holdfast.stores.sql.schema import statements
+from holdfast.stores.sql.schema.tables import due_index, locks, now_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import Connection, Engine, Row
+    from sqlalchemy.exc import DBAPIError
+
+    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.losses.markers import Marker
+    from holdfast.stores.sql.losses.witnesses import Witnesses
+    from holdfast.stores.sql.schema.namespaces import Placement
+    from holdfast.stores.store_address import StoreAddress
+
+
+REVIEW_SECONDS: Final = 1.0
+
+_DRAWN: Final = sa.func.last_insert_id()
+_LIFT: Final = {
+    "token": now_ms() * FENCES_PER_MS,
+    "salt": sa.literal_column("1 + FLOOR(RAND() * 1e15)"),
+}
+_INSERT_TOKEN: Final = sa.insert(token_rows).values([_LIFT, {"token": sa.null(), "salt": 0}])
+_READ_NUMBER: Final = sa.select(_DRAWN)
+_READ_TOKEN: Final = sa.select(_DRAWN, markers.STORED_PERIODS)
+_READ_TOKEN_IF_UNUSED: Final = _READ_TOKEN.where(statements.ARE_KEYS_UNUSED)
+_READ_KEY_ROWS: Final = {
+    has_details: sa.select(*columns).where(locks.c.key.in_(statements.SOME_KEYS))
+    for has_details, columns in statements.LOCK_COLUMNS.items()
+}
+_SETTINGS: Final = sa.text(
+    f"SELECT {markers.MYSQL_IS_READ_ONLY} AS is_read_only, {markers.MYSQL_IS_DURABLE} AS is_durable"
+)
+_RECORDS: Final = sa.text(
+    f"SELECT TIMESTAMPDIFF(SECOND, '1970-01-01', create_time), {markers.MYSQL_SENTINEL_STATE}"  # noqa: S608 - a constant
+    " FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'holdfast_records'"
+)
+_HAS_DUE_INDEX: Final = sa.text(
+    "SELECT 1 FROM information_schema.statistics"
+    " WHERE table_schema = DATABASE() AND table_name = 'holdfast_records' AND index_name = :name"
+).bindparams(name=due_index.name)
+_SET_CANARY: Final = sa.text("UPDATE holdfast_records SET canary = :canary WHERE `key` = ''")
+_CHECKED_FILE: Final = "holdfast_records_file"
+_REVIEWED_AT: Final = "holdfast_reviewed_at"
+
+
+class MysqlDialect(Dialect):
+    """The particulars of MySQL and MariaDB."""
+
+    has_token_rows = True
+    required_tables = frozenset(each.name for each in tables.TABLES)
+    loss_of_new_store = Loss(
+        "missing_tables", "the store is new, or all its tables were dropped", True, 0
+    )
+
+    def waits_in_c(self, driver: str) -> bool:
+        return False  # PyMySQL uses Python's sockets
+
+    def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
+        from holdfast.stores.sql.mysql.engine import open_mysql, takes_batches
+        from holdfast.stores.sql.mysql.pipeline import MysqlPipeline
+
+        timeouts = {
+            "connect_seconds": CONNECT_SECONDS,
+            "lock_seconds": LOCK_SECONDS,
+            "idle_seconds": IDLE_TIMEOUT_SECONDS,
+        }
+        engine = open_mysql(
+            sa.make_url(address.url), address.engine, watchdog, **timeouts, **pool_options
+        )
+        pipeline.enable_pipelines(
+            engine,
+            watchdog,
+            lambda it, watch: MysqlPipeline(it, watch) if takes_batches(it) else None,
+        )
+        return engine
+
+    def check_server(
+        self, connection: Connection, address: StoreAddress, *, is_new_place: bool
+    ) -> None:
+        if self._read_settings_if_writable(connection).is_durable:
+            return
+        fault = (
+            f"{address.shown} does not flush each commit, so a power cut loses the last locks and records; set "
+            "innodb_flush_log_at_trx_commit=1, and sync_binlog=1 if the server has a binary log"
+        )
+        if address.requires_disk:
+            raise Unsuitable(f"durability=disk is required, but {fault}")
+        if is_new_place:
+            log.warning("%s", fault)
+
+    def require_writable(self, connection: Connection) -> None:
+        self._read_settings_if_writable(connection)
+
+    def _read_settings_if_writable(self, connection: Connection) -> Row[Any]:
+        """Return the row of `_SETTINGS`, or raise `NotSent` if the server is read-only."""
+        settings = connection.execute(_SETTINGS).one()
+        if settings.is_read_only:
+            connection.invalidate()  # the same name may lead to the new primary by now
+            raise NotSent(driver_errors.READ_ONLY_SERVER)
+        return settings
+
+    def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
+        statement = mysql.insert(table).values(rows)
+        values = {name: statement.inserted[name] for name in changed}
+        return statement.on_duplicate_key_update(
+            values or {each.name: each for each in table.primary_key}
+        )
+
+    def send_row_locks(self, connection: Connection, keys: Sequence[str]) -> Rows:
+        locking = self._build_once(len(keys), lambda: self._build_row_locks(len(keys)))
+        send(connection, locking, {f"key_{at}": key for at, key in enumerate(sorted(keys))})
+        reading = _READ_KEY_ROWS[statements.has_details(connection)]
+        return send(connection, reading, {"some_keys": keys})
+
+    def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
+        locking = self.build_upsert(locks, {}, "key")
+        connection.execute(
+            locking, [{"key": key, "token": 0, "ended": statements.NEVER_HELD} for key in keys]
+        )
+        return connection.execute(_READ_KEY_ROWS[False], {"some_keys": keys}).all()
+
+    def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:
+        """Delete row by row. For a list of keys MySQL scans a small table, whatever the hints, and waits for each locked row."""
+        deleting = self._build_once(
+            key.table.name, lambda: sa.delete(key.table).where(key == sa.bindparam("a_key"))
+        )
+        for each in keys:
+            send(connection, deleting, {"a_key": each})
+
+    def release_holds(
+        self, connection: Connection, session: str, token: int | None, *, has_records: bool
+    ) -> list[Row[Any]]:
+        locking, reading = _RELEASE_ALL_HOLDS if token is None else _RELEASE_ONE_HOLD
+        hold = {"a_session": session, "a_token": token}
+        locked, found = send(connection, locking, hold), send(connection, reading, hold)
+        keys = {each.key for each in locked}
+        freed = [each for each in found if each.key in keys]
+        for each in freed:
+            ending = {
+                "a_key": each.key,
+                "a_token": each.token,
+                "an_end": "released",
+                "details": each.session,
+            }
+            send(connection, statements.SET_LAST_HOLD, ending)
+        return freed
+
+    def select_for_write(self, connection: Connection, query: sa.Select[Any]) -> Any:
+        return [tuple(each) for each in connection.execute(query)]
+
+    def flush_earlier_commits(self, connection: Connection) -> None:
+        """Write a row. Without a binary log, InnoDB shows a commit to others before it has flushed it."""
+        send(connection, _INSERT_TOKEN, {})
+
+    def send_token_draw(self, connection: Connection) -> Rows:
+        return self.send_early_token_draw(connection, None)
+
+    def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
+        """Draw a fencing token. Raise `LossSuspected` if a periodic check finds that the table `holdfast_records` was replaced."""
+        send(connection, _INSERT_TOKEN, {})
+        rows = send(connection, _READ_TOKEN_IF_UNUSED if keys else _READ_TOKEN, {"some_keys": keys})
+        info, now = connection.info, BootClock.now()
+        if _CHECKED_FILE in info and now - info.get(_REVIEWED_AT, -math.inf) >= REVIEW_SECONDS:
+            if first_value(send(connection, _RECORDS, {})) != info[_CHECKED_FILE]:
+                raise markers.LossSuspected
+            info[_REVIEWED_AT] = now
+        return rows
+
+    def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
+        ((first,),) = self.send_number_draw(connection)
+        salt = -secrets.randbits(62) - 1
+        if count == 1:
+            return [first]
+        connection.execute(sa.insert(token_rows), [{"salt": salt}] * count)
+        drawn = sa.select(token_rows.c.token).where(
+            token_rows.c.token > first, token_rows.c.salt == salt
+        )
+        return connection.scalars(drawn.order_by(token_rows.c.token)).all()
+
+    def send_number_draw(self, connection: Connection) -> Rows:
+        send(connection, _INSERT_TOKEN, {})
+        return send(connection, _READ_NUMBER, {})
+
+    def read_last_token(self, connection: Connection) -> int:
+        return int(connection.scalar(sa.select(sa.func.max(token_rows.c.token))) or 0)
+
+    def raise_token_floor(self, connection: Connection, floor: int) -> None:
+        if floor > self.read_last_token(connection):
+            connection.execute(sa.insert(token_rows).values(_LIFT | {"token": floor}))
+
+    def delete_token_rows(self, connection: Connection, count: int) -> bool:
+        """Delete the lowest rows. The highest always stays, so that a dump or a replica has the counter."""
+        lowest = connection.scalars(
+            sa.select(token_rows.c.token).order_by(token_rows.c.token).limit(count + 1)
+        ).all()
+        if lowest:
+            connection.execute(sa.delete(token_rows).where(token_rows.c.token < lowest[-1]))
+        return len(lowest) > count
+
+    list_objects = staticmethod(tables.list_objects)
+    are_tables_ready = staticmethod(tables.are_tables_ready)
+    prepare_tables = staticmethod(tables.prepare_tables)
+    extend_tables = staticmethod(tables.extend_tables)
+    read_access = staticmethod(tables.read_access)
+
+    def has_due_index(self, connection: Connection) -> bool:
+        return connection.execute(_HAS_DUE_INDEX).first() is not None
+
+    def add_due_index(self, connection: Connection) -> str:
+        """Add nothing, because every worker would take the changed table for a restored one."""
+        creation = CreateIndex(due_index).compile(connection)
+        return f"run `{creation}` at a quiet time, and end the verification period that this starts"
+
+    def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
+        state, reason = (
+            driver_errors.get_sqlstate(error),
+            driver_errors.describe_driver_error(error),
+        )
+        if state == "42501":
+            return (
+                f"this account cannot create or use the lock tables ({reason}). Have an administrator run, in this "
+                "database, the SQL that `holdfast sql-schema --mysql --role USER@HOST` prints"
+            )
+        return f"{reason} Set binlog_format to ROW or MIXED" if state == "0A000" else None
+
+    def watch(self, connection: Connection, checked: Marker, witnesses: Witnesses) -> None:
+        is_durable = checked.server is not None and checked.server.is_durable
+        stamp = f"{checked.loss_ms or 0}/{checked.records_path}/0/{is_durable:d}"
+        connection.info[markers.CHECKED_STAMP] = stamp
+        connection.info[_CHECKED_FILE] = checked.records_file
+
+    def identify_store(self, connection: Connection, marker: Marker) -> Marker:
+        name, started_seconds = connection.info[engines.PLACE]
+        is_durable = bool(connection.execute(_SETTINGS).one().is_durable)
+        server = Server(started_seconds * 1_000_000, timeline=name, is_durable=is_durable)
+        return _identify_records(connection, replace(marker, server=server))
+
+    list_losses = staticmethod(signs.list_losses)
+
+    def seal_store(
+        self, connection: Connection, marker: Marker, witnesses: Witnesses
+    ) -> tuple[Marker, int]:
+        connection.execute(self.record_upsert, tables.SENTINEL | {"recovering": marker.loss_ms})
+        connection.execute(_SET_CANARY, {"canary": markers.MYSQL_CANARY})
+        return _identify_records(connection, marker), marker.loss_token
+
+
+def _identify_records(connection: Connection, marker: Marker) -> Marker:
+    created, state = connection.execute(_RECORDS).one()
+    if state is None:
+        return replace(marker, records=None, records_file=None, records_path=None)
+    return replace(marker, records=1, records_file=created, records_path=str(state))
+
+
+def _build_release_queries(which: sa.ColumnElement[bool]) -> tuple[sa.Select[Any], sa.Select[Any]]:
+    """Build the query that locks the holds that match `which`, and the one that reads how their release leaves them."""
+    reading = sa.select(
+        locks.c.key, locks.c.token, statements.DETAILS_AFTER_RELEASE.label("session")
+    )
+    return statements.build_hold_locking(which), reading.where(
+        which, locks.c.ended.is_(None), statements.IS_HOLDER_ALIVE
+    )
+
+
+_RELEASE_ALL_HOLDS: Final = _build_release_queries(statements.IS_HELD_BY_SESSION)
+_RELEASE_ONE_HOLD: Final = _build_release_queries(statements.IS_THE_HOLD)

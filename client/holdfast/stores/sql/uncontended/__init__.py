@@ -1,1 +1,0 @@
-"""The fast paths for a lock on one key that nobody else uses. `base.py` has their contract."""
