@@ -162,14 +162,14 @@ class PostgresBackend(Backend):
             arguments["prepare_threshold"] = None
         # Under gevent, the driver waits on the caller's thread, like the application's own queries. If it yielded instead, one
         # of those could wait in C for a row that the ledger has locked, and the ledger's greenlet could not commit.
-        watchdog = deadlines.Watchdog(timeouts.response_seconds)
-        self.engine = open_postgres(url, arguments, watchdog, **pool_options)
+        enforcer = deadlines.DeadlineEnforcer(timeouts.response_seconds)
+        self.engine = open_postgres(url, arguments, enforcer, **pool_options)
         if given is not None:
             connect_like(self.engine, given)
         elif url.get_driver_name() == "pg8000":
-            _watch_pg8000(self.engine, watchdog, timeouts.connect_seconds)
+            _watch_pg8000(self.engine, enforcer, timeouts.connect_seconds)
         else:
-            connect_to_address(self.engine, watchdog.call_driver)
+            connect_to_address(self.engine, enforcer.call_driver)
 
         @event.listens_for(self.engine, "begin")
         def on_begin(connection: Connection) -> None:
@@ -234,7 +234,7 @@ class MysqlBackend(Backend):
         self.engine = open_mysql(
             url,
             given,
-            deadlines.Watchdog(timeouts.response_seconds),
+            deadlines.DeadlineEnforcer(timeouts.response_seconds),
             connect_seconds=timeouts.connect_seconds,
             lock_seconds=wait_seconds,
             idle_seconds=wait_seconds,
@@ -294,7 +294,9 @@ def _build_pool_options(limit: int | None) -> dict[str, Any]:
     return {"pool_size": limit, "max_overflow": 0}
 
 
-def _watch_pg8000(engine: Engine, watchdog: deadlines.Watchdog, connect_seconds: int) -> None:
+def _watch_pg8000(
+    engine: Engine, enforcer: deadlines.DeadlineEnforcer, connect_seconds: int
+) -> None:
     """Open the sockets for pg8000 and put them under the deadline, because it does not expose one that it has opened itself."""
 
     @event.listens_for(engine, "do_connect")
@@ -312,11 +314,11 @@ def _watch_pg8000(engine: Engine, watchdog: deadlines.Watchdog, connect_seconds:
             try:
                 if path:
                     line.connect(path)
-                with watchdog.watch(line, line.fileno()):
+                with enforcer.watch(line, line.fileno()):
                     connection = dialect.loaded_dbapi.Connection(**named, sock=line.dup())
             finally:
-                watchdog.forget(line)
-            watchdog.watch(connection, line.fileno())
+                enforcer.forget(line)
+            enforcer.watch(connection, line.fileno())
         return connection
 
     @event.listens_for(engine, "handle_error")

@@ -10,7 +10,7 @@ After such a loss, only the clock has certainly increased. The store already rel
 `capabilities.py`). Fences can fall only if data was lost AND the clock was set back; `fence_floor` in the address is for that
 case. A counter of an earlier version, which began at 1, continues by one until a floor raises it, because columns with such
 fences may be small. A PostgreSQL sequence cannot follow the clock at each grant, so it catches up when its server restarts or
-may have lost data (`sql/losses/detection.py`).
+may have lost data (`sql/calls/loss_checks.py`).
 """
 
 from __future__ import annotations

@@ -19,12 +19,12 @@ def grant_extra_permit() -> None:
     """Make a semaphore admit one holder more than its limit."""
     from holdfast.stores.sql.rows.groups import Group
 
-    admits = Group.admits
+    accepts = Group.accepts
 
-    def admit_one_more(group: Group, request: StoreAcquireRequest) -> bool:
-        return admits(group, request) or group.size == request.limit == group.details.limit
+    def accept_one_more(group: Group, request: StoreAcquireRequest) -> bool:
+        return accepts(group, request) or group.size == request.limit == group.details.limit
 
-    mock.patch.object(Group, "admits", admit_one_more).start()
+    mock.patch.object(Group, "accepts", accept_one_more).start()
 
 
 def keep_group_deadline() -> None:

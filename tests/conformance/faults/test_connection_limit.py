@@ -33,20 +33,20 @@ def limit(address, count):
 @pytest.fixture
 def open_counts(monkeypatch):
     """Return a list that gets the number of open connections whenever one opens. A server's own count lags behind a close."""
-    counts, opened, watch = [], [], deadlines.Watchdog.watch
+    counts, opened, watch = [], [], deadlines.DeadlineEnforcer.watch
 
     def is_open(connection):
         if isinstance(connection, pymysql.Connection):
             return connection.open
         return connection is not None and not connection.closed
 
-    def count_and_watch(watchdog, connection, descriptor):
+    def count_and_watch(enforcer, connection, descriptor):
         earlier = list(opened)
         opened.append(weakref.ref(connection))
         counts.append(1 + sum(is_open(each()) for each in earlier))
-        return watch(watchdog, connection, descriptor)
+        return watch(enforcer, connection, descriptor)
 
-    monkeypatch.setattr(deadlines.Watchdog, "watch", count_and_watch)
+    monkeypatch.setattr(deadlines.DeadlineEnforcer, "watch", count_and_watch)
     return counts
 
 

@@ -105,7 +105,7 @@ async def test_holder_keeps_its_lock_when_all_its_connections_hang(address, key)
 
         async def has_many_connections():
             await asyncio.gather(*(client.read_lock(key) for _ in range(16)))
-            return len(client._transport._store._database.watchdog._own.get().watches) >= 6
+            return len(client._transport._store._database.deadline_enforcer._own.get().watches) >= 6
 
         await until(has_many_connections)
         proxy.freeze()

@@ -114,7 +114,7 @@ async def test_revived_lock_is_ended_although_its_own_client_waits_for_it(worker
 async def test_revived_lock_is_ended_after_its_request_was_forgotten(
     worker, copy_store, is_free, key, monkeypatch
 ):
-    monkeypatch.setattr("holdfast.stores.sql.rows.outcomes.SETTLED_KEPT", 0)
+    monkeypatch.setattr("holdfast.stores.sql.rows.outcomes.ACKNOWLEDGED_KEPT", 0)
     async with worker.lock(key):
         await cycle_other_keys(worker, key)
         go_back = copy_store()
@@ -149,7 +149,7 @@ async def test_lock_whose_force_was_lost_is_ended_once_its_holder_has_learned_of
 async def test_revived_waiter_stops_blocking_a_free_key(
     worker, clients, copy_store, queue_is, is_free, key, caplog, monkeypatch, is_forgotten
 ):
-    monkeypatch.setattr("holdfast.stores.sql.rows.outcomes.SETTLED_KEPT", 0)
+    monkeypatch.setattr("holdfast.stores.sql.rows.outcomes.ACKNOWLEDGED_KEPT", 0)
     looks_allowed = hold_back_looks(monkeypatch)
     async with clients(ttl=TTL_SECONDS).lock(key):
         waiting = asyncio.create_task(worker.acquire_lock(key, wait=TTL_SECONDS))

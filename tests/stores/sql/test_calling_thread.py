@@ -274,7 +274,7 @@ def test_locks_are_read_committed_whatever_the_default_of_the_server(
 def test_commits_of_the_calling_thread_adopt_remote_apply(
     external_programs, own_batches, monkeypatch
 ):
-    monkeypatch.setattr(fast_conditions, "SETTLED_REQUESTS_MAX", 10_000)
+    monkeypatch.setattr(fast_conditions, "ACKNOWLEDGED_MAX", 10_000)
     with (
         PostgresServer(["fsync=off"]) as server,
         connect(server.url()) as hf,

@@ -10,7 +10,7 @@ from sqlalchemy.exc import IntegrityError, OperationalError
 
 import holdfast
 from holdfast.stores.sql.connections import pipeline
-from holdfast.stores.sql.connections.deadlines import Watchdog
+from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
 from holdfast.stores.sql.postgresql.pipeline import LibpqPipeline
 from kit.proxy import Proxy
 
@@ -30,7 +30,7 @@ END_BACKEND = sa.select(sa.func.pg_terminate_backend(sa.func.pg_backend_pid()))
 @pytest.fixture
 def engine(postgres_url):
     made = sa.create_engine(postgres_url)
-    pipeline.enable_pipelines(made, Watchdog(5), LibpqPipeline)
+    pipeline.enable_pipelines(made, DeadlineEnforcer(5), LibpqPipeline)
     NOTES.create(made)
     yield made
     made.dispose()

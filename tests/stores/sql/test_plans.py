@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql.calls import reads
-from holdfast.stores.sql.rows.outcomes import SETTLE_BATCH_SIZE, SETTLED_KEPT
+from holdfast.stores.sql.rows.outcomes import ACKNOWLEDGED_KEPT, DELETION_BATCH_SIZE
 from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.sqlite.statistics import TRANSACTIONS_PER_CHECK
@@ -138,7 +138,7 @@ def test_calls_on_new_keys_do_not_read_the_rows_that_a_long_transaction_keeps(ad
             admin.exec_driver_sql("ANALYZE")
             workload.run_all()
             kept = sa.select(sa.func.count()).where(tables.requests.c.session == SESSION)
-            assert admin.scalar(kept) <= SETTLED_KEPT + SETTLE_BATCH_SIZE
+            assert admin.scalar(kept) <= ACKNOWLEDGED_KEPT + DELETION_BATCH_SIZE
             assert find_expensive_statements(admin, workload) == {}
 
 

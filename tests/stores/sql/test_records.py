@@ -219,7 +219,7 @@ def test_filtered_listing_reads_on_until_its_page_is_full(
 
 
 @pytest.mark.parametrize("by", ["in_doubt", "pending"])
-def test_listing_of_unsettled_keys_skips_done_records_by_an_index(engine: Engine, by: Any) -> None:
+def test_listing_of_open_keys_skips_done_records_by_an_index(engine: Engine, by: Any) -> None:
     queries: list[tuple[str, Any]] = []
     with engine.begin() as connection:
         done = [f"k{number}" for number in range(2_000)]

@@ -244,7 +244,7 @@ def test_number_of_responses_stored_for_retries_stays_bounded_per_session(tmp_pa
             endings.release_hold(connection, HOLDER, granted.token)
         kept = connection.execute(select(func.count()).select_from(tables.requests)).scalar()
         assert kept is not None
-        assert kept <= outcomes.SETTLED_KEPT + outcomes.SETTLE_BATCH_SIZE + 1
+        assert kept <= outcomes.ACKNOWLEDGED_KEPT + outcomes.DELETION_BATCH_SIZE + 1
     engine.dispose()
 
 

@@ -29,7 +29,7 @@ from holdfast.stores.sql.calls import (
     session_calls,
 )
 from holdfast.stores.sql.connections import pipeline
-from holdfast.stores.sql.dialect.fast_conditions import SETTLED_REQUESTS_MAX
+from holdfast.stores.sql.dialect.fast_conditions import ACKNOWLEDGED_MAX
 from holdfast.stores.sql.dialect.fast_path import is_plain_request
 from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS
@@ -146,7 +146,7 @@ DOUBTFUL = {
     "request cancelled": cancel,
     "request decided": grant_and_release_a_copy,
     "request settled": change_session(settled=REQUEST.request_id),
-    "outcomes to delete": change_session(settled=REQUEST.settled - SETTLED_REQUESTS_MAX - 1),
+    "outcomes to delete": change_session(settled=REQUEST.settled - ACKNOWLEDGED_MAX - 1),
     "session ended": change_session(ended="expired"),
     "session overdue": change_session(deadline_ms=1),
     "leases lost": note_recent_loss,

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import acquires, endings, forcing, polls, reads, session_calls
 from holdfast.stores.sql.first_tries import FirstTries
-from holdfast.stores.sql.rows.outcomes import SETTLE_BATCH_SIZE
+from holdfast.stores.sql.rows.outcomes import DELETION_BATCH_SIZE
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
 from holdfast.table.operations import Attempt, ForceRelease, MarkAttempt, MarkWithNote
@@ -136,7 +136,7 @@ class Workload:
         self.call(forcing.force_release, ForceRelease(key, self.acquire(key), "reason", "operator"))
 
     def settlement(self, key):
-        self.skip_request_ids(SETTLE_BATCH_SIZE)
+        self.skip_request_ids(DELETION_BATCH_SIZE)
         self.lock(key)
 
     def short_session(self, key):

@@ -103,7 +103,7 @@ class SqlStore(Store):
         budget = self._database.budget
         self._work = DaemonThreadPool("store", budget.calls, self._on_pool_closed)
         self._renewals = create_renewal_threads(
-            budget, self._database.watchdog, self._on_pool_closed
+            budget, self._database.deadline_enforcer, self._on_pool_closed
         )
         sweep_thread = self._work
         if not budget.is_limited:
@@ -117,7 +117,9 @@ class SqlStore(Store):
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
         self._wakeup_receiver = self._database.dialect.create_wakeup_receiver(self._wakes.wake)
         listen = self._database.dialect.prepare_listener(address, self._engine)
-        self._listener = listen(self._database.watchdog, self._wakes, clock) if listen else None
+        self._listener = (
+            listen(self._database.deadline_enforcer, self._wakes, clock) if listen else None
+        )
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
         """Open a session and return the milliseconds left of its lease. Also start the cleanup of obsolete rows, if it is due."""
@@ -135,7 +137,7 @@ class SqlStore(Store):
             self.granted.forget_session(session)
             raise
         except asyncio.CancelledError:  # it has timed out, so the next try needs a new connection
-            self._database.watchdog.close_idle_connections()
+            self._database.deadline_enforcer.close_idle_connections()
             raise
         self._sweeper.start_if_due()
         return renewed
@@ -263,11 +265,13 @@ class SqlStore(Store):
                 )
         return await self._read_txn(loss_checks.list_periods)
 
-    async def _resolve_closed_key(self, call: Resolve, guard: ResolveIfUnchanged | None) -> bool:
+    async def _resolve_closed_key(
+        self, call: Resolve, condition: ResolveIfUnchanged | None
+    ) -> bool:
         done = DoneResult(call.result, call.retain_ms) if isinstance(call, ResolveDone) else None
         is_renewed = isinstance(call, ResolveWithNewIdempotencyKey)
         change = await self._write_txn(
-            endings.resolve_closed_key, call.key, call.token, done, is_renewed, guard
+            endings.resolve_closed_key, call.key, call.token, done, is_renewed, condition
         )
         if change is not None:  # a store has no history that could keep this
             reopened = "not done, with a new idempotency key" if is_renewed else "not done"

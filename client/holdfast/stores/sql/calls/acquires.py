@@ -108,7 +108,7 @@ class _KeyReads:
 
 
 class _Blockers(NamedTuple):
-    """What keeps a request from its keys: exclusive holders, groups that do not admit it, and each key's earlier waiters."""
+    """What keeps a request from its keys: exclusive holders, groups that do not accept it, and each key's earlier waiters."""
 
     holders: list[HolderView]
     groups: list[groups.Group]
@@ -153,8 +153,8 @@ def acquire(
     replayed = _replay_if_decided(connection, request, known)
     if replayed is not None:
         return replayed
-    if request.settled - known.settled >= outcomes.SETTLE_BATCH_SIZE:
-        outcomes.delete_settled_requests(connection, request, known.settled)
+    if request.settled - known.settled >= outcomes.DELETION_BATCH_SIZE:
+        outcomes.delete_acknowledged_requests(connection, request, known.settled)
     number = known.number if known.state == "waiting" else None
     keys = attempts.read_locked_keys(
         connection, {each.key: each for each in reads.locked}, reads.records
@@ -164,7 +164,7 @@ def acquire(
     )
     if refusal is not None:
         return _save_refusal(connection, request, number, refusal)
-    closed_groups = [each for each in keys.groups.values() if not each.admits(request)]
+    closed_groups = [each for each in keys.groups.values() if not each.accepts(request)]
     blockers = _Blockers(keys.holders, closed_groups, list(reads.waiters))
     may_pass = number is None and _may_pass_waiters(connection, request, keys, blockers)
     if may_pass or not any(blockers):
@@ -193,12 +193,12 @@ def _may_pass_waiters(
         # A long queue usually begins with a writer, and then need not be read.
         for query in (READ_FIRST_WAITER, READ_WAITERS):
             waiters = list(send(connection, query, {"a_key": queue.key}))
-            if not _are_admitted_with(connection, request, waiters):
+            if not _can_share_with(connection, request, waiters):
                 return False
     return True
 
 
-def _are_admitted_with(
+def _can_share_with(
     connection: Connection, request: StoreAcquireRequest, waiters: Sequence[Row[Any]]
 ) -> bool:
     """Return whether `waiters` want the same kind of hold as `request`, and no further key that could block them."""

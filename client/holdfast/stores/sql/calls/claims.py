@@ -26,7 +26,7 @@ TOKENS_PER_QUERY: Final = 1_000
 def list_claims(connection: Connection, asked: ListClaimsBody, in_use: Collection[int]) -> Claims:
     """Return a session's waits and shared holds, and the exclusive holds that are `asked` for. Omit the tokens `in_use`.
 
-    The requests are read last. So one that is not among them was settled before the client gets this answer.
+    The requests are read last. So one that is not among them was acknowledged before the client gets this answer.
     """
     session = asked.session
     is_recent = locks.c.session == session, locks.c.token > asked.after
@@ -42,9 +42,11 @@ def list_claims(connection: Connection, asked: ListClaimsBody, in_use: Collectio
 
     held_keys = _choose_keys([(token, key) for token, key in held if token not in in_use])
     awaited_keys = _choose_keys([(each.number, each.key) for each in connection.execute(waiting)])
-    unsettled = _list_unsettled_requests(connection, session) if held_keys or awaited_keys else []
-    by_token = {each.token: each.request_id for each in unsettled}
-    by_number = {each.number: each.request_id for each in unsettled}
+    unacknowledged = (
+        _list_unacknowledged_requests(connection, session) if held_keys or awaited_keys else []
+    )
+    by_token = {each.token: each.request_id for each in unacknowledged}
+    by_number = {each.number: each.request_id for each in unacknowledged}
     return Claims(
         [HoldClaim(key, by_token.get(token), token) for token, key in held_keys.items()],
         [WaitClaim(key, by_number.get(number), number) for number, key in awaited_keys.items()],
@@ -57,12 +59,12 @@ def _choose_keys(rows: list[tuple[int, str]]) -> dict[int, str]:
     return dict(sorted(rows, reverse=True))
 
 
-def _list_unsettled_requests(connection: Connection, session: str) -> Sequence[Row[Any]]:
+def _list_unacknowledged_requests(connection: Connection, session: str) -> Sequence[Row[Any]]:
     settled = select(sessions.c.settled).where(sessions.c.id == session).scalar_subquery()
-    unsettled: Select[Any] = select(
+    unacknowledged: Select[Any] = select(
         requests.c.request_id, requests.c.token, requests.c.number
     ).where(requests.c.session == session, requests.c.request_id > settled)
-    return connection.execute(unsettled).all()
+    return connection.execute(unacknowledged).all()
 
 
 def drop_wait(connection: Connection, session: str, number: int) -> None:

@@ -196,11 +196,11 @@ def resolve_closed_key(
     token: int,
     done: DoneResult | None,
     new_idempotency_key: bool,
-    guard: ResolveIfUnchanged | None,
+    condition: ResolveIfUnchanged | None,
 ) -> Resolution | None:
     """Reopen an in-doubt or done key, or store `done` as its result. Return None if `token` matches nothing to resolve.
 
-    `guard` is the request if it names a recorded outcome. None is also returned if the key is not as it expects.
+    `condition` is the request if it names a recorded outcome. None is also returned if the key is not as it expects.
     A stored result gets a new token, so that a second operator who still has the old token cannot reopen finished work.
     """
     require_table(connection, records)
@@ -212,10 +212,10 @@ def resolve_closed_key(
     decision = decide_resolution(
         token, result, record, last, is_held=record is None and key not in free
     )
-    if guard is not None:
+    if condition is not None:
         generation = generations.read_generations(connection, [key]).get(key)
         pending = classify_pending(found[key].moment, record) if key in found else "no"
-        is_resolved = decide_guard(guard, decision, record, last, generation, pending)
+        is_resolved = decide_guard(condition, decision, record, last, generation, pending)
         if is_resolved is not None:
             return Resolution(result) if is_resolved else None
     if decision.target is None:

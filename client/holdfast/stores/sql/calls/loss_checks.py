@@ -1,7 +1,7 @@
 """Detection of possible data loss in a SQL store. After a loss, a verification period starts and fencing tokens skip ahead.
 
 A client checks before its first transaction on a server or file, after losing a connection, and whenever a transaction raises
-`LossSuspected`. The marker, a row that records the database's identity (`markers.py`), is compared with the actual database
+`LossSuspected`. The marker, a row that records the database's identity (`losses/markers.py`), is compared with the actual database
 (`Dialect`). The latest token is compared with copies kept outside the database (`losses/witnesses.py`).
 
 Invariants:

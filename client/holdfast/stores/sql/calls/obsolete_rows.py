@@ -24,8 +24,8 @@ from holdfast.stores.sql.schema.lookups import has_row, select_by_index, unindex
 from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
     IS_LOCK_OF_RECORD,
-    IS_UNSETTLED,
-    select_unsettled,
+    IS_OPEN_RECORD,
+    select_open_records,
 )
 from holdfast.stores.sql.schema.tables import (
     generations,
@@ -109,7 +109,7 @@ def search(
     """Find up to `count` keys that meet `condition`, among the next `rows` after `after` and from `first` on, except done ones."""
     ordered = select(key).order_by(key)
     if key is records.c.key:
-        ordered = select_unsettled(select(key))
+        ordered = select_open_records(select(key))
     window, last = _read_window(connection, key, ordered, after, rows or SEARCHED_ROWS, first)
     keys = list(connection.execute(window.where(condition).limit(count)).scalars())
     return Found(keys, keys[-1] if len(keys) == count else last)
@@ -284,7 +284,7 @@ def _search_unmarked(
         keys = due_rows.list_candidates(connection, (), [], after, size)
     if keys is None or len(keys) == size:
         return search(connection, key, condition, after, count)
-    query = select(key, IS_UNSETTLED & condition).where(dialect.is_listed(key, keys))
+    query = select(key, IS_OPEN_RECORD & condition).where(dialect.is_listed(key, keys))
     found = sorted(each for each, is_met in connection.execute(query) if is_met and each > after)
     return Found(found[:count], found[count - 1] if len(found) >= count else None)
 

@@ -123,4 +123,4 @@ def _list_ends_of_holds(
     holders = list(send(connection, _READ_HOLDERS, {"some_keys": request.keys}))
     shared = groups.read_groups(connection, holders)
     ends = [each.left_ms for each in holders if each.key not in shared]
-    return ends + [each.blocked_ms for each in shared.values() if not each.admits(request)]
+    return ends + [each.blocked_ms for each in shared.values() if not each.accepts(request)]

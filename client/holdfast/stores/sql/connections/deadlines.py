@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from sqlalchemy.pool import ConnectionPoolEntry
 
     _Ticking = Callable[[Callable[[float], None]], None]
-    """The loop of a watchdog's thread. Its argument is the function with which that thread sleeps."""
+    """The loop of an enforcer's thread. Its argument is the function with which that thread sleeps."""
 
 
 TICK_SECONDS: Final = 0.2
@@ -126,7 +126,7 @@ class _Watched:
     closing: threading.RLock = field(default_factory=threading.RLock)
 
 
-class Watchdog:
+class DeadlineEnforcer:
     """The enforcer of a deadline of `seconds` on each round trip of one engine. Its thread runs while a connection is open."""
 
     def __init__(
@@ -135,7 +135,7 @@ class Watchdog:
         on_second: Callable[[], None] | None = None,
         call_driver: Caller = call_in_place,
     ) -> None:
-        """Create the watchdog. The engine makes each call of its driver that can wait through `call_driver`."""
+        """Create the enforcer. The engine makes each call of its driver that can wait through `call_driver`."""
         self.seconds = seconds
         self.call_driver = call_driver
         self._own = ProcessLocal(partial(_Watched, on_second and weakref.WeakMethod(on_second)))
@@ -144,9 +144,9 @@ class Watchdog:
         """Watch the connections of `engine`, whose pool must hand out the most recently used connection first."""
         dialect: Any = engine.dialect
         for name in ("do_execute", "do_execute_no_params", "do_executemany"):
-            setattr(dialect, name, self._guard_statement(getattr(dialect, name)))
+            setattr(dialect, name, self._wrap_statement(getattr(dialect, name)))
         for name in ("do_commit", "do_rollback", "get_isolation_level", "set_isolation_level"):
-            setattr(dialect, name, self._guard_call(getattr(dialect, name)))
+            setattr(dialect, name, self._wrap_call(getattr(dialect, name)))
         event.listen(engine, "connect", self._on_connect, insert=True)
         event.listen(engine, "checkout", self._on_checkout)
         event.listen(engine, "checkin", self._on_return)  # codespell:ignore checkin
@@ -184,8 +184,8 @@ class Watchdog:
         own = self._own.get()
         _close_idle(own, list(own.idle.copy()))
 
-    def _guard_statement(self, execute: Callable[..., None]) -> Callable[..., None]:
-        def guarded(cursor: Any, *arguments: Any, **named: Any) -> None:
+    def _wrap_statement(self, execute: Callable[..., None]) -> Callable[..., None]:
+        def with_deadline(cursor: Any, *arguments: Any, **named: Any) -> None:
             context = named.get("context", arguments[-1])
             has_context = hasattr(context, "root_connection")
             driver = (
@@ -203,14 +203,14 @@ class Watchdog:
             finally:
                 watch.seconds = self.seconds
 
-        return guarded
+        return with_deadline
 
-    def _guard_call(self, call: Callable[..., object]) -> Callable[..., object]:
-        def guarded(connection: Any, *arguments: Any) -> object:
+    def _wrap_call(self, call: Callable[..., object]) -> Callable[..., object]:
+        def with_deadline(connection: Any, *arguments: Any) -> object:
             with self.get_watch(getattr(connection, "dbapi_connection", connection)):
                 return self.call_driver(call, connection, *arguments)
 
-        return guarded
+        return with_deadline
 
     def _on_connect(self, connection: Any, entry: ConnectionPoolEntry) -> None:
         """Start one deadline for everything that the connection runs before its first use."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from sqlalchemy.exc import DBAPIError
     from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.connections.prebuilt import Pipeline
 
 Rows: TypeAlias = "Iterable[Row[Any]]"
@@ -101,13 +101,13 @@ def ensure_transaction(connection: Connection) -> None:
 
 
 def enable_pipelines(
-    engine: Engine, watchdog: Watchdog, create: Callable[..., Pipeline | None]
+    engine: Engine, enforcer: DeadlineEnforcer, create: Callable[..., Pipeline | None]
 ) -> None:
     """Give each connection of `engine` a pipeline from `create`, if any. Call this after adding the hooks for its setup."""
 
     @event.listens_for(engine, "connect")
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
-        entry.info[_PIPELINE] = create(connection, watchdog.get_watch(connection))
+        entry.info[_PIPELINE] = create(connection, enforcer.get_watch(connection))
 
     @event.listens_for(engine, "checkout")
     def on_checkout(_connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:

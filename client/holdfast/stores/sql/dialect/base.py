@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
     from holdfast.runtime.clock import Clock
     from holdfast.stores.listener import Listener
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.losses.markers import Loss, Marker, StoredMarker
     from holdfast.stores.sql.losses.witnesses import Witnesses, WitnessFile
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
     from holdfast.stores.waiting import WaiterWakeups
 
-    ListenerFactory = Callable[[Watchdog, WaiterWakeups, Clock], Listener]
+    ListenerFactory = Callable[[DeadlineEnforcer, WaiterWakeups, Clock], Listener]
 
 CONNECT_SECONDS: Final = 2
 LOCK_SECONDS: Final = 3
@@ -103,7 +103,9 @@ class Dialect(ABC):
         """Return whether a call of `driver` would now wait without yielding to gevent, in a program that gevent has patched."""
 
     @abstractmethod
-    def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
+    def open_engine(
+        self, address: StoreAddress, enforcer: DeadlineEnforcer, **pool_options: Any
+    ) -> Engine:
         """Create the engine of a client, without connecting."""
 
     def prepare_listener(self, address: StoreAddress, engine: Engine) -> ListenerFactory | None:

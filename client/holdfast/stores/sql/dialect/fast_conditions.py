@@ -14,7 +14,7 @@ from holdfast.stores.sql.schema.tables import now_ms, queue, records, requests, 
 if TYPE_CHECKING:
     from holdfast.stores.base import StoreAcquireRequest
 
-SETTLED_REQUESTS_MAX: Final = 128
+ACKNOWLEDGED_MAX: Final = 128
 """The number of acknowledged outcomes after which an acquire takes the general transaction, because that deletes them."""
 
 KEY: Final = sa.bindparam("a_key", type_=sa.Text)
@@ -31,7 +31,7 @@ _IS_REQUEST_NEW: Final = sa.and_(
     sessions.c.settled < REQUEST,
     _has_no_row(requests.c.session == SESSION, requests.c.request_id == REQUEST),
 )
-_HAS_FEW_SETTLED_REQUESTS: Final = sessions.c.settled >= sa.bindparam("least_settled")
+_HAS_FEW_ACKNOWLEDGED: Final = sessions.c.settled >= sa.bindparam("least_settled")
 _LONGEST_PAUSE_MS: Final = sessions.c.ttl_ms + inline(OTHER_LEASE_MS_MAX)
 _PAUSE_START_MS: Final = sa.bindparam("pause_start_ms", type_=sa.BigInteger)
 _HAVE_LOST_LEASES_ENDED: Final = now_ms() > _PAUSE_START_MS + _LONGEST_PAUSE_MS
@@ -39,7 +39,7 @@ _HAVE_LOST_LEASES_ENDED: Final = now_ms() > _PAUSE_START_MS + _LONGEST_PAUSE_MS
 MAY_HAVE_FREE_KEY: Final = sa.and_(
     IS_SESSION_ALIVE,
     _IS_REQUEST_NEW,
-    _HAS_FEW_SETTLED_REQUESTS,
+    _HAS_FEW_ACKNOWLEDGED,
     _HAVE_LOST_LEASES_ENDED,
     select_by_index(sa.select(1), records.c.key, KEY).scalar_subquery().is_(None),
     _has_no_row(queue.c.key == KEY),
@@ -54,6 +54,6 @@ def bind_request(connection: sa.Connection, request: StoreAcquireRequest) -> dic
         "a_session": request.session,
         "a_request": request.request_id,
         "an_owner": request.owner,
-        "least_settled": request.settled - SETTLED_REQUESTS_MAX,
+        "least_settled": request.settled - ACKNOWLEDGED_MAX,
         "pause_start_ms": connection.info[CHECKED_PAUSE_MS] or 0,
     }

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine, Row
     from sqlalchemy.exc import DBAPIError
 
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.losses.markers import Marker
     from holdfast.stores.sql.losses.witnesses import Witnesses
     from holdfast.stores.sql.schema.namespaces import Placement
@@ -98,7 +98,9 @@ class MysqlDialect(Dialect):
     def waits_in_c(self, driver: str) -> bool:
         return False  # PyMySQL uses Python's sockets
 
-    def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
+    def open_engine(
+        self, address: StoreAddress, enforcer: DeadlineEnforcer, **pool_options: Any
+    ) -> Engine:
         from holdfast.stores.sql.mysql.engine import open_mysql, takes_batches
         from holdfast.stores.sql.mysql.pipeline import MysqlPipeline
 
@@ -108,11 +110,11 @@ class MysqlDialect(Dialect):
             "idle_seconds": IDLE_TIMEOUT_SECONDS,
         }
         engine = open_mysql(
-            sa.make_url(address.url), address.engine, watchdog, **timeouts, **pool_options
+            sa.make_url(address.url), address.engine, enforcer, **timeouts, **pool_options
         )
         pipeline.enable_pipelines(
             engine,
-            watchdog,
+            enforcer,
             lambda it, watch: MysqlPipeline(it, watch) if takes_batches(it) else None,
         )
         return engine

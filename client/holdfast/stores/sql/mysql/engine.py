@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from sqlalchemy import URL, Connection, Engine
     from sqlalchemy.pool import ConnectionPoolEntry
 
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
 
 
 VERSIONS_MIN: Final = {"MySQL": (8, 0), "MariaDB": (10, 11)}
@@ -82,7 +82,7 @@ class ServerRun(NamedTuple):
 def open_mysql(
     url: URL,
     given: Engine | None,
-    watchdog: Watchdog,
+    enforcer: DeadlineEnforcer,
     *,
     connect_seconds: float,
     lock_seconds: float,
@@ -115,8 +115,8 @@ def open_mysql(
     borrowed: dict[str, Any] | None = None
 
     def connect(parameters: dict[str, Any]) -> tuple[Any, ServerRun]:
-        connection = _open_connection(factory, defaults | parameters | _OWN_OPTIONS, watchdog)
-        return _prepare_session(connection, watchdog, timeouts)
+        connection = _open_connection(factory, defaults | parameters | _OWN_OPTIONS, enforcer)
+        return _prepare_session(connection, enforcer, timeouts)
 
     def connect_like_given(open_given: Callable[[], Any]) -> tuple[Any, ServerRun]:
         nonlocal borrowed
@@ -127,8 +127,8 @@ def open_mysql(
                 log.debug("asking the engine how to connect, because of: %s", error)
         lent = open_given()
         if lent.get_host_info() == _FOREIGN_SOCKET:
-            _adopt_connection(lent, watchdog)
-            return _prepare_session(lent, watchdog, timeouts)
+            _adopt_connection(lent, enforcer)
+            return _prepare_session(lent, enforcer, timeouts)
         borrowed = mysql_options.read_parameters(lent)
         return connect(borrowed)
 
@@ -145,11 +145,11 @@ def open_mysql(
     @event.listens_for(engine, "reset")
     def on_reset(connection: Any, entry: ConnectionPoolEntry | None, _state: object) -> None:
         if entry is not None and not pipeline.has_committed(entry):
-            with watchdog.get_watch(connection), connection.cursor() as cursor:
+            with enforcer.get_watch(connection), connection.cursor() as cursor:
                 _execute_all(cursor, f"ROLLBACK; {END_OF_TRANSACTION}")
 
     event.listen(engine, "begin", partial(_begin_transaction, idle))
-    watchdog.install(engine)
+    enforcer.install(engine)
     event.listen(engine, "handle_error", driver_errors.disconnect_if_read_only)
     return engine
 
@@ -172,7 +172,7 @@ def _execute_all(cursor: Any, statements: str, values: dict[str, int] | None = N
 
 
 def _open_connection(
-    factory: mysql_options.ConnectionFactory, parameters: dict[str, Any], watchdog: Watchdog
+    factory: mysql_options.ConnectionFactory, parameters: dict[str, Any], enforcer: DeadlineEnforcer
 ) -> Any:
     """Open a connection under a deadline. Its socket is opened here, because PyMySQL does not expose one that it has opened."""
     connection = factory.create(parameters)
@@ -190,20 +190,20 @@ def _open_connection(
             place = connection.host, connection.port
             line = failure.enter_context(socket.create_connection(place, seconds, source))
             line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        watch = watchdog.watch(connection, line.fileno())
-        failure.callback(watchdog.forget, connection)
+        watch = enforcer.watch(connection, line.fileno())
+        failure.callback(enforcer.forget, connection)
         watch.seconds = seconds
         with watch:
             connection.connect(line)
-        watch.seconds = watchdog.seconds
+        watch.seconds = enforcer.seconds
         failure.pop_all()
     return connection
 
 
-def _adopt_connection(connection: Any, watchdog: Watchdog) -> None:
+def _adopt_connection(connection: Any, enforcer: DeadlineEnforcer) -> None:
     """Give deadlines to a connection whose socket PyMySQL hides: its calls run on a thread, and a late one is abandoned."""
     with socket.socket() as unused:
-        watch = watchdog.watch(connection, unused.fileno())
+        watch = enforcer.watch(connection, unused.fileno())
     thread = DaemonThreadPool("tunnel", 1)
     thread.add_thread()
     weakref.finalize(connection, thread.close).atexit = False
@@ -225,13 +225,13 @@ def _adopt_connection(connection: Any, watchdog: Watchdog) -> None:
 
 
 def _prepare_session(
-    connection: Any, watchdog: Watchdog, timeouts: dict[str, int]
+    connection: Any, enforcer: DeadlineEnforcer, timeouts: dict[str, int]
 ) -> tuple[Any, ServerRun]:
     """Apply Holdfast's settings to a new connection, and check its server."""
     with contextlib.ExitStack() as failure:
-        failure.callback(watchdog.forget, connection)
+        failure.callback(enforcer.forget, connection)
         failure.callback(connection.close)
-        with watchdog.get_watch(connection), connection.cursor() as cursor:
+        with enforcer.get_watch(connection), connection.cursor() as cursor:
             if connection.collation != _OWN_OPTIONS["collation"]:
                 connection.set_character_set(_OWN_OPTIONS["charset"], _OWN_OPTIONS["collation"])
             _execute_all(cursor, _SETTINGS, timeouts)

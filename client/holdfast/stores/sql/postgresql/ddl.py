@@ -39,7 +39,7 @@ def build_script(
     elements: list[ExecutableDDLElement] = [
         CreateSequence(each, if_not_exists=True) for each in sequences
     ]
-    guarded = []
+    conditional = []
     for table in tables:
         elements.append(CreateTable(table, if_not_exists=True))
         for index in sorted(table.indexes, key=lambda index: str(index.name)):
@@ -48,7 +48,7 @@ def build_script(
                 elements.append(creation)
                 continue
             # On a table that is in use, building the index in this transaction would block the workers. An old one lacks columns.
-            guarded.append(
+            conditional.append(
                 f"DO $holdfast$ BEGIN IF NOT EXISTS (SELECT FROM {table.name}) THEN\n"
                 f"    {creation.compile(dialect=dialect)};\nEND IF; EXCEPTION WHEN undefined_column THEN END $holdfast$"
             )
@@ -64,7 +64,7 @@ def build_script(
         f"SET LOCAL search_path = {quote(schema)}, pg_temp",
         *first,
         *(str(each.compile(dialect=dialect)) for each in elements),
-        *guarded,
+        *conditional,
         *further,
         *(grant for role in roles for grant in table_set.build_grants(schema, role)),
         "COMMIT",

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine, Row
     from sqlalchemy.exc import DBAPIError
 
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.dialect.base import ListenerFactory
     from holdfast.stores.sql.losses.markers import Marker
     from holdfast.stores.sql.losses.witnesses import Witnesses
@@ -106,23 +106,25 @@ class PostgresDialect(Dialect):
             return waiting.wait is getattr(waiting, "wait_c", None)
         return False  # pg8000 uses Python's sockets, which belong to the thread that opened them
 
-    def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
+    def open_engine(
+        self, address: StoreAddress, enforcer: DeadlineEnforcer, **pool_options: Any
+    ) -> Engine:
         url = sa.make_url(address.url)
         pool_options["enable_from_linting"] = False  # it does not see a join on `xmin`
         try:
-            engine = open_postgres(url, _build_arguments(url), watchdog, **pool_options)
+            engine = open_postgres(url, _build_arguments(url), enforcer, **pool_options)
         except ArgumentError as error:
             raise ValueError(f"{address.shown} is not a valid address: {error}") from error
-        poolers.apply_connection_settings(engine, TIMEOUTS, SWITCHED_OFF, watchdog.call_driver)
+        poolers.apply_connection_settings(engine, TIMEOUTS, SWITCHED_OFF, enforcer.call_driver)
         if engine.driver == "psycopg":
             from holdfast.stores.sql.postgresql import pipeline as libpq_pipeline
 
             if libpq_pipeline.is_supported():
-                libpq_pipeline.enable_pipelines(engine, watchdog)
+                libpq_pipeline.enable_pipelines(engine, enforcer)
         if address.engine is None:
-            connect_to_address(engine, watchdog.call_driver)
+            connect_to_address(engine, enforcer.call_driver)
         else:
-            connect_like(engine, address.engine, watchdog.call_driver)
+            connect_like(engine, address.engine, enforcer.call_driver)
         return engine
 
     def prepare_listener(self, address: StoreAddress, engine: Engine) -> ListenerFactory | None:

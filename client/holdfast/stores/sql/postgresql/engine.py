@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sqlalchemy import URL, Dialect, Engine
 
     from holdfast.runtime.native_threads import Caller
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
 
 LIBPQ: Final = frozenset({"psycopg", "psycopg2"})
 """The database drivers that accept libpq connection parameters."""
@@ -46,7 +46,7 @@ def default_libpq_parameters(url: URL, *, connect_seconds: int, silence_ms: int)
 
 
 def open_postgres(
-    url: URL, arguments: dict[str, Any], watchdog: Watchdog, **options: Any
+    url: URL, arguments: dict[str, Any], enforcer: DeadlineEnforcer, **options: Any
 ) -> Engine:
     """Create a PostgreSQL engine with the given driver arguments.
 
@@ -62,7 +62,7 @@ def open_postgres(
         pool_use_lifo=True,
         **options,
     )
-    watchdog.install(engine)
+    enforcer.install(engine)
     event.listen(engine, "handle_error", driver_errors.disconnect_if_read_only)
     return engine
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
 
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.waiting import WaiterWakeups
 
 
@@ -41,7 +41,7 @@ class NotificationListener(Listener):
     def __init__(
         self,
         arguments: dict[str, Any],
-        watchdog: Watchdog,
+        enforcer: DeadlineEnforcer,
         wakes: WaiterWakeups,
         clock: Clock,
         given: Engine | None = None,
@@ -49,7 +49,7 @@ class NotificationListener(Listener):
         """Create a listener that will connect with the `psycopg.connect` `arguments`, or with the settings of engine `given`."""
         super().__init__("PostgreSQL LISTEN", wakes, clock)
         self._arguments = arguments
-        self._watchdog = watchdog
+        self._enforcer = enforcer
         self._given = given
         self._is_needed = False
 
@@ -63,7 +63,7 @@ class NotificationListener(Listener):
         """Deliver notifications until nobody waits or the connection breaks. Behind a pooler, give up for good."""
         arguments = self._arguments
         if self._given is not None:
-            call_given = choose_caller(self._given, self._watchdog.call_driver)
+            call_given = choose_caller(self._given, self._enforcer.call_driver)
             with suppress_root_spans():
                 arguments = arguments | await call_on_thread(
                     call_given, read_connection_parameters, self._given
@@ -73,7 +73,7 @@ class NotificationListener(Listener):
         )
         # psycopg itself reads the notifications that arrive during a query.
         connection.add_notify_handler(lambda message: self._wake(message.payload))
-        deadline = self._watchdog.watch(connection, connection.fileno())
+        deadline = self._enforcer.watch(connection, connection.fileno())
         try:
             with deadline, suppress_root_spans():
                 if is_direct := await _bypasses_pooler(connection):
@@ -90,7 +90,7 @@ class NotificationListener(Listener):
             self._is_listening, self._task = False, None
             self._connect_attempted.clear()
         finally:
-            self._watchdog.forget(connection)
+            self._enforcer.forget(connection)
             await connection.close()
 
     async def _deliver_for_a_while(self, connection: psycopg.AsyncConnection[Any]) -> bool:

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from sqlalchemy.exc import DBAPIError
     from sqlalchemy.pool import ConnectionPoolEntry
 
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
 
 PREPARED_STATEMENTS_MAX: Final = 100
 """The maximum number of prepared statements per connection. A statement with a list of keys counts once for each list length."""
@@ -73,10 +73,10 @@ def is_supported() -> bool:
     return psycopg.capabilities.has_pipeline() and hasattr(select, "poll")
 
 
-def enable_pipelines(engine: Engine, watchdog: Watchdog) -> None:
+def enable_pipelines(engine: Engine, enforcer: DeadlineEnforcer) -> None:
     """Give each connection of a psycopg engine its pipeline. Call this after `poolers.apply_connection_settings`."""
     create = partial(LibpqPipeline, switch=preparing.PreparingSwitch())
-    pipeline.enable_pipelines(engine, watchdog, create)
+    pipeline.enable_pipelines(engine, enforcer, create)
 
     @event.listens_for(engine, "connect")
     def probe_pooler(_connection: object, entry: ConnectionPoolEntry) -> None:

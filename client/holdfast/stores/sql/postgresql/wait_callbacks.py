@@ -1,7 +1,7 @@
 """Deadlines for connecting with psycopg2 while the application has set a wait callback, as psycogreen does.
 
-With a callback, psycopg2 connects through libpq's non-blocking calls, which ignore `connect_timeout`. The watchdog cannot help,
-because it gets the socket only afterwards. The callback is the application's, so Holdfast neither replaces nor wraps it:
+With a callback, psycopg2 connects through libpq's non-blocking calls, which ignore `connect_timeout`. `DeadlineEnforcer` cannot
+help, because it gets the socket only afterwards. The callback is the application's, so Holdfast neither replaces nor wraps it:
 
 * A connection for an address has a class of its own. Every callback calls `poll`, which then does the waiting, with a deadline.
 * An application's engine chooses the class itself. Under gevent a `Timeout` ends its wait, and otherwise Holdfast warns.

@@ -88,7 +88,7 @@ class Group:
         """The time until the first member's lease runs out, or 0 if one is over."""
         return min(each.left_ms if each.is_alive else 0 for each in self.leases)
 
-    def admits(self, request: StoreAcquireRequest) -> bool:
+    def accepts(self, request: StoreAcquireRequest) -> bool:
         """Return whether `request` may become one more member."""
         limit = self.details.limit
         if request.mode != "shared" or request.limit != limit:

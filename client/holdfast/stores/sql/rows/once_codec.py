@@ -2,7 +2,7 @@
 
 A running or in-doubt attempt has its details in `result`, as JSON. Earlier releases ignore that column until the key is done,
 and overwrite it whenever they write the row. So the details need no DDL, never describe the attempt of an earlier release, and
-are erased by whoever settles the key.
+are erased by whoever ends the attempt or the doubt.
 
 | state of the key | `token` | `recovering` | `session` | details |
 | --- | --- | --- | --- | --- |

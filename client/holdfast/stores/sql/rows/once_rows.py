@@ -24,7 +24,7 @@ from holdfast.stores.sql.schema.lookups import look_up, select_by_index, unindex
 from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
     IS_LOCK_OF_RECORD,
-    IS_UNSETTLED,
+    IS_OPEN_RECORD,
     SOME_KEYS,
 )
 from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
@@ -50,7 +50,7 @@ IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == once_codec.PENDING_PR
 _IS_DONE: Final = unindexed(records.c.expires_ms).isnot(None)
 _writer: Final = sessions.alias("writer")
 _OWN: Final = select(
-    records, now_ms().label("now"), case((IS_UNSETTLED, LAST_LOSS_MS)).label("loss_ms")
+    records, now_ms().label("now"), case((IS_OPEN_RECORD, LAST_LOSS_MS)).label("loss_ms")
 )
 _ALL: Final = (
     _OWN.add_columns(
@@ -62,9 +62,9 @@ _ALL: Final = (
     .select_from(records)
     .outerjoin(locks, IS_LOCK_OF_RECORD)
     .outerjoin(sessions, IS_LIVE_HOLD)
-    .outerjoin(_writer, and_(IS_UNSETTLED, look_up(_writer.c.id, records.c.session)))
+    .outerjoin(_writer, and_(IS_OPEN_RECORD, look_up(_writer.c.id, records.c.session)))
 )
-_CURRENT: Final = _ALL.where(or_(IS_UNSETTLED, records.c.expires_ms > now_ms()))
+_CURRENT: Final = _ALL.where(or_(IS_OPEN_RECORD, records.c.expires_ms > now_ms()))
 _SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
     records.c.token == bindparam("a_token")
 )

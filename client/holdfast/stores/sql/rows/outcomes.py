@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 
     from holdfast.table.outcomes import Ended, Granted
 
-SETTLE_BATCH_SIZE: Final = 128
+DELETION_BATCH_SIZE: Final = 128
 """The number of acknowledged outcomes that are deleted together. Each batch also writes a new version of the session's row."""
-SETTLED_KEPT: Final = 100
+ACKNOWLEDGED_KEPT: Final = 100
 """The number of acknowledged outcomes retained to answer retried releases."""
 
 _encode_json: Final = msgspec.json.Encoder().encode
@@ -45,9 +45,11 @@ _BLANK: Final = dict.fromkeys(requests.c.keys())
 _MATCHES_HOLD: Final = and_(
     requests.c.session == bindparam("a_session"), requests.c.token == bindparam("a_token")
 )
-_SETTLED: Final = select(sessions.c.settled).where(sessions.c.id == bindparam("a_session"))
+_LAST_ACKNOWLEDGED: Final = select(sessions.c.settled).where(
+    sessions.c.id == bindparam("a_session")
+)
 _IS_KEPT: Final = requests.c.request_id > (
-    func.coalesce(_SETTLED.scalar_subquery(), inline(0)) - inline(SETTLED_KEPT)
+    func.coalesce(_LAST_ACKNOWLEDGED.scalar_subquery(), inline(0)) - inline(ACKNOWLEDGED_KEPT)
 )
 # For the statements that change rows, which on MySQL must have no subquery.
 _IS_AFTER_DELETED: Final = requests.c.request_id > bindparam("deleted_before")
@@ -65,12 +67,12 @@ _DECIDE: Final = (
     .where(IS_THE_REQUEST)
     .values({name: bindparam(name) for name in ("state", "token", "outcome")})
 )
-_SETTLE: Final = (
+_ACKNOWLEDGE: Final = (
     update(sessions)
     .where(sessions.c.id == bindparam("a_session"), sessions.c.settled < bindparam("a_request"))
     .values(settled=bindparam("a_request"))
 )
-_DELETE_SETTLED: Final = delete(requests).where(
+_DELETE_ACKNOWLEDGED: Final = delete(requests).where(
     requests.c.session == bindparam("a_session"),
     _IS_AFTER_DELETED,
     requests.c.request_id <= bindparam("last_deleted"),
@@ -173,7 +175,7 @@ def read_replaced_holds(connection: Connection, session: str, token: int) -> dic
 
 def mark_completed(connection: Connection, session: str, token: int, settled: int) -> None:
     """Note that a hold was completed, for repeats that arrive after its done record is gone. `settled` is the session's."""
-    hold = {"a_session": session, "a_token": token, "deleted_before": settled - SETTLED_KEPT}
+    hold = {"a_session": session, "a_token": token, "deleted_before": settled - ACKNOWLEDGED_KEPT}
     send(connection, _MARK_COMPLETED, hold)
 
 
@@ -187,15 +189,20 @@ def read_hold_end_reason(connection: Connection, session: str, token: int) -> En
     return "completed" if request.state == "done" else "released"
 
 
-def delete_settled_requests(
-    connection: Connection, request: StoreAcquireRequest, settled_before: int
+def delete_acknowledged_requests(
+    connection: Connection, request: StoreAcquireRequest, stored_settled: int
 ) -> None:
     """Record the request id up to which the client has acknowledged, and delete all but the newest of those outcomes."""
     session, settled = request.session, request.settled
-    send(connection, _SETTLE, {"a_session": session, "a_request": settled})
-    ids = {"deleted_before": settled_before - SETTLED_KEPT, "last_deleted": settled - SETTLED_KEPT}
+    send(connection, _ACKNOWLEDGE, {"a_session": session, "a_request": settled})
+    ids = {
+        "deleted_before": stored_settled - ACKNOWLEDGED_KEPT,
+        "last_deleted": settled - ACKNOWLEDGED_KEPT,
+    }
     send(
-        connection, _DELETE_SETTLED, {"a_session": session, "a_request": request.request_id, **ids}
+        connection,
+        _DELETE_ACKNOWLEDGED,
+        {"a_session": session, "a_request": request.request_id, **ids},
     )
 
 

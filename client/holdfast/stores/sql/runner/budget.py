@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from sqlalchemy import QueuePool
 
 if TYPE_CHECKING:
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
 
 RENEWAL_THREADS_MAX: Final = 8
 """The most threads for renewals. Another one starts only while all are busy."""
@@ -41,8 +41,8 @@ class ConnectionBudget:
         """Whether calls go on while an index build occupies a connection for minutes."""
         return self.calls > 1
 
-    def build_pool_options(self, watchdog: Watchdog) -> dict[str, Any]:
-        """Return the arguments of `create_engine` for a pool that serves these threads, and that `watchdog` watches."""
+    def build_pool_options(self, enforcer: DeadlineEnforcer) -> dict[str, Any]:
+        """Return the arguments of `create_engine` for a pool that serves these threads, and that `enforcer` watches."""
         if not self.is_limited:
             return {"pool_size": self.calls + 2}
 
@@ -50,7 +50,7 @@ class ConnectionBudget:
             """A pool that stays in place when its engine is disposed of, as after a lost connection."""
 
             def dispose(self) -> None:
-                watchdog.close_idle_connections()
+                enforcer.close_idle_connections()
 
             def recreate(self) -> Self:
                 return self

@@ -119,7 +119,7 @@ class Database:
         self.dialect: Final = DIALECTS[url.get_backend_name()]
         call_driver = build_caller(partial(self.dialect.waits_in_c, url.get_driver_name()))
         self._kept = KeptConnections(self.dialect)
-        self.watchdog: Final = deadlines.Watchdog(
+        self.deadline_enforcer: Final = deadlines.DeadlineEnforcer(
             ROUND_TRIP_SECONDS, self._kept.return_all, call_driver
         )
         self._in_use: set[Connection] = set()
@@ -128,9 +128,9 @@ class Database:
         self.budget: Final = divide_connections(
             address.max_connections, url.get_driver_name(), self.dialect.threads
         )
-        pool_options = self.budget.build_pool_options(self.watchdog)
+        pool_options = self.budget.build_pool_options(self.deadline_enforcer)
         self.engine: Engine = self.dialect.open_engine(
-            address, self.watchdog, pool_timeout=CONNECT_SECONDS, **pool_options
+            address, self.deadline_enforcer, pool_timeout=CONNECT_SECONDS, **pool_options
         )
         event.listen(self.engine, "invalidate", self._kept.count_loss)
         self._prepared: _Prepared | None = None

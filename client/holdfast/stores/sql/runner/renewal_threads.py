@@ -4,7 +4,7 @@ A client without a limit leaves a hung renewal behind, and tries again on a furt
 only one of each, so the hung connection must end first:
 
     time 0 s  a renewal is sent, and its connection hangs
-    time 2 s  the try times out. Its round trip has lasted more than `ABANDONED_SECONDS`, so the watchdog shuts the socket down
+    time 2 s  the try times out. Its round trip has lasted more than `ABANDONED_SECONDS`, so its socket is shut down
     then      the thread is free, and the next try opens a new connection. The usual deadline would have come only at 6 s
 
 Work that still gets responses is left to finish, because it may be a check of the tables that the next try needs.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
 
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.runner.budget import ConnectionBudget
 
 T = TypeVar("T")
@@ -31,20 +31,22 @@ ABANDONED_SECONDS: Final = 1.0
 
 
 def create_renewal_threads(
-    budget: ConnectionBudget, watchdog: Watchdog, at_end: Callable[[], object]
+    budget: ConnectionBudget, enforcer: DeadlineEnforcer, at_end: Callable[[], object]
 ) -> DaemonThreadPool:
     """Create the pool for renewals. Its last thread calls `at_end`."""
     if budget.is_limited:
-        return _LimitedRenewalThreads(budget.renewals, watchdog, at_end)
+        return _LimitedRenewalThreads(budget.renewals, enforcer, at_end)
     return DaemonThreadPool("renew", budget.renewals, at_end, is_on_demand=True)
 
 
 class _LimitedRenewalThreads(DaemonThreadPool):
     """A pool that frees a thread whose work hangs and has been cancelled."""
 
-    def __init__(self, count: int, watchdog: Watchdog, at_end: Callable[[], object]) -> None:
+    def __init__(
+        self, count: int, enforcer: DeadlineEnforcer, at_end: Callable[[], object]
+    ) -> None:
         super().__init__("renew", count, at_end, is_on_demand=True)
-        self._watchdog = watchdog
+        self._enforcer = enforcer
 
     def submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
         running_on: int | None = None
@@ -60,7 +62,7 @@ class _LimitedRenewalThreads(DaemonThreadPool):
         def free_thread(_done: object) -> None:
             thread = running_on
             if thread is not None:  # the future is done before its work, so it was cancelled
-                self._watchdog.shorten_round_trip(thread, ABANDONED_SECONDS)
+                self._enforcer.shorten_round_trip(thread, ABANDONED_SECONDS)
 
         done = super().submit(run)
         done.add_done_callback(free_thread)

@@ -97,7 +97,7 @@ IS_LOCK_OF_RECORD: Final = and_(
     look_up(locks.c.key, records.c.key), unindexed(locks.c.token) == records.c.token
 )
 """The condition that joins a record to the row of its key, while that names the hold which wrote it."""
-IS_UNSETTLED: Final = records.c.expires_ms.is_(None)
+IS_OPEN_RECORD: Final = records.c.expires_ms.is_(None)
 """The condition that a record is an attempt or a doubt, and not a result."""
 
 
@@ -209,10 +209,10 @@ READ_WAIT_LEFT: Final[Select[Any]] = (
 """The query for the remaining wait of request `a_request` for `some_keys`, if it is queued and its session is alive."""
 
 
-def select_unsettled(query: Select[Any]) -> Select[Any]:
+def select_open_records(query: Select[Any]) -> Select[Any]:
     """Limit a query of `holdfast_records` to attempts and doubts, in key order, by the index that skips all done records."""
-    unsettled = query.where(IS_UNSETTLED).order_by(records.c.expires_ms, records.c.key)
-    return unsettled.with_hint(records, "FORCE INDEX (holdfast_records_expiry)", "mysql")
+    open_records = query.where(IS_OPEN_RECORD).order_by(records.c.expires_ms, records.c.key)
+    return open_records.with_hint(records, "FORCE INDEX (holdfast_records_expiry)", "mysql")
 
 
 def bind_all_columns(table: Table) -> dict[str, Any]:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Engine, Row
 
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.losses.markers import Loss, Marker, StoredMarker
     from holdfast.stores.sql.losses.witnesses import Witnesses
     from holdfast.stores.store_address import StoreAddress
@@ -94,7 +94,9 @@ class SqliteDialect(Dialect):
     def waits_in_c(self, driver: str) -> bool:
         return True
 
-    def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
+    def open_engine(
+        self, address: StoreAddress, enforcer: DeadlineEnforcer, **pool_options: Any
+    ) -> Engine:
         engine = open_sqlite(
             sa.make_url(address.url),
             lock_ms=LOCK_SECONDS * 1000,
@@ -102,12 +104,12 @@ class SqliteDialect(Dialect):
             on_replaced=lambda: log.warning(
                 "%s was removed or replaced; locks that were held in it may be lost", address.shown
             ),
-            call_driver=watchdog.call_driver,
+            call_driver=enforcer.call_driver,
             **pool_options,
         )
-        pipeline.enable_pipelines(engine, watchdog, SqlitePipeline)
+        pipeline.enable_pipelines(engine, enforcer, SqlitePipeline)
         if address.engine is not None:
-            require_same_file(engine, address.engine, watchdog.call_driver)
+            require_same_file(engine, address.engine, enforcer.call_driver)
         return engine
 
     def create_wakeup_receiver(self, wake: Callable[[int], None]) -> wake_sockets.WakeSockets:

@@ -10,7 +10,7 @@ Invariants:
 * A child closes all inherited connections to a file before it opens one, which clears the record. Otherwise it never closes them.
 * A connection that was in use at the fork is never closed, because its rollback would write to memory that the parent shares. The
   child is then refused the file. `os.fork` waits for such connections; a fork made in C cannot.
-* No mutex guards a transaction, because a signal handler may start one or fork at any moment.
+* No mutex protects a transaction, because a signal handler may start one or fork at any moment.
 """
 
 from __future__ import annotations
