@@ -266,15 +266,15 @@ class TestOnRedis:
     async def test_no_script_gets_or_returns_more_than_a_batch_beside_many_holds(
         self, worker, copy_store, is_free, key, monkeypatch
     ):
-        sizes, run_lua = [], RedisStore._run_lua
+        sizes, call_server = [], RedisStore._call_server
 
         async def measure(self, script, *arguments):
-            found = await run_lua(self, script, *arguments)
+            found = await call_server(self, script, *arguments)
             if script.islower():
                 sizes.append(max(len(arguments), len(found)))
             return found
 
-        monkeypatch.setattr(RedisStore, "_run_lua", measure)
+        monkeypatch.setattr(RedisStore, "_call_server", measure)
         keys = [f"{key}/{number}" for number in range(2 * HOLDS_PER_SCRIPT + 1)]
         async with AsyncExitStack() as held:
             for each in keys:

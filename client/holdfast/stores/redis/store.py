@@ -124,7 +124,7 @@ class RedisStore(Store):
         """
         check_server, self._has_checked_server = not self._has_checked_server, True
         try:
-            found = await self._run_lua("open", session, ttl_ms, owner or "", int(check_server))
+            found = await self._call_server("open", session, ttl_ms, owner or "", int(check_server))
         except NoResponse as error:
             # A Holdfast node's Redis port cannot run these scripts.
             with contextlib.suppress(ConnectionError):
@@ -147,7 +147,9 @@ class RedisStore(Store):
         tokens = list(self.granted.keys_by_token(session))
         missing: set[int] = set()
         for first in range(0, len(tokens) or 1, HOLDS_PER_SCRIPT):
-            found = await self._run_lua("renew", session, *tokens[first : first + HOLDS_PER_SCRIPT])
+            found = await self._call_server(
+                "renew", session, *tokens[first : first + HOLDS_PER_SCRIPT]
+            )
             missing.update(map(int, found["missing"]))
         forced = tuple(map(int, found["forced"]))
         lost = self.granted.filter_unreleased_tokens(session, missing.difference(forced))
@@ -160,7 +162,7 @@ class RedisStore(Store):
         return Renewed(int(found["left"]), forced)
 
     async def close_session(self, session: str) -> list[int]:
-        return [int(each) for each in (await self._run_lua("close", session))["released"]]
+        return [int(each) for each in (await self._call_server("close", session))["released"]]
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         if request.attempt is not None:
@@ -171,7 +173,7 @@ class RedisStore(Store):
         async def poll(first: bool) -> Granted | QueuedAcquireState:
             nonlocal ends_at
             try:
-                found = await self._run_lua("acquire", *self._list_arguments(request, first))
+                found = await self._call_server("acquire", *self._list_arguments(request, first))
             except (NotSent, Refusal) as error:
                 if isinstance(error, Refusal) and not error.extra.get("lasting"):
                     raise
@@ -195,15 +197,15 @@ class RedisStore(Store):
 
     async def release(self, operation: Release) -> None:
         outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else ""
-        await self._run_lua("release", operation.session, operation.token, outcome)
+        await self._call_server("release", operation.session, operation.token, outcome)
 
     async def force_release(self, operation: ForceRelease) -> ForceReleased:
         token = "" if operation.token is None else operation.token
-        found = await self._run_lua("force", operation.key, token, self._fence_floor)
+        found = await self._call_server("force", operation.key, token, self._fence_floor)
         return ForceReleased((int(found["token"]),), int(found["floor"]))
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
-        released = (await self._run_lua("cancel", session, request_id)).get("released")
+        released = (await self._call_server("cancel", session, request_id)).get("released")
         return None if released is None else int(released)
 
     async def list_claims(self, request: ListClaimsBody) -> Claims:
@@ -225,30 +227,30 @@ class RedisStore(Store):
         )
 
     async def _list_names(self, session: str, kind: str) -> list[int]:
-        names = await self._run_lua(LISTING_COMMANDS[kind], f"{PREFIX}{kind}:{session}")
+        names = await self._call_server(LISTING_COMMANDS[kind], f"{PREFIX}{kind}:{session}")
         return [int(each) for each in names]
 
     async def _describe(self, session: str, kind: str, names: list[int]) -> dict[int, Any]:
         found: dict[str, Any] = {}
         for first in range(0, len(names), HOLDS_PER_SCRIPT):
             part = names[first : first + HOLDS_PER_SCRIPT]
-            found.update(await self._run_lua("describe", session, kind, *part))
+            found.update(await self._call_server("describe", session, kind, *part))
         return {int(name): description for name, description in found.items()}
 
     async def drop_wait(self, session: str, number: int) -> None:
-        await self._run_lua("drop wait", session, number)
+        await self._call_server("drop wait", session, number)
 
     async def read_lock(self, key: str) -> LockState:
-        return _parse_lock_view(await self._run_lua("read", key))
+        return _parse_lock_view(await self._call_server("read", key))
 
     async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
         return [
             _parse_lock_view(each)
-            for each in await self._run_lua("list", prefix, after or "", limit)
+            for each in await self._call_server("list", prefix, after or "", limit)
         ]
 
     async def read_clock_ms(self) -> int:
-        return int((await self._run_lua("time"))["now"])
+        return int((await self._call_server("time"))["now"])
 
     async def aclose(self) -> None:
         """Stop the subscriber, wait briefly for in-flight calls, and close all connections."""
@@ -299,7 +301,7 @@ class RedisStore(Store):
             self._wakes.note_queued(request, outcome, received)
         return outcome
 
-    async def _run_lua(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
+    async def _call_server(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
         """Run a Lua script or a listing command, and return its result. Raise `Refusal`, `NotSent` or `NoResponse` on failure."""
         task = cast("asyncio.Task[Any]", asyncio.current_task())
         cancellations = task.cancelling()
@@ -309,7 +311,7 @@ class RedisStore(Store):
             is_followed = error.code == "MOVED" and self._route.follow(str(error))
             if (is_followed or error.code == "READONLY") and not is_repeat:
                 # After a failover the same address leads to another server, on a new connection. Nothing was done on the old one.
-                return await self._run_lua(script, *arguments, is_repeat=True)
+                return await self._call_server(script, *arguments, is_repeat=True)
             refusal = error.to_refusal(self._shown)
             if is_followed or error.code in ("ASK", "TRYAGAIN", "CLUSTERDOWN"):
                 cause = (
