@@ -13,7 +13,7 @@ from holdfast.stores.base import overloaded_refusal
 from holdfast.stores.sql.calls import listings, obsolete_rows
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.postgresql import tables as postgres_tables
-from holdfast.stores.sql.rows import due_rows, once_codec
+from holdfast.stores.sql.rows import due_marks, due_rows, once_codec
 from holdfast.stores.sql.schema.tables import due_index, records
 from holdfast.table.entities import Closure, DoubtDetails
 from kit.waiting import until
@@ -157,7 +157,7 @@ async def test_listing_marks_rows_of_earlier_releases_and_outlasts_a_failure_to_
 
     def read_mark():
         with engine.connect() as connection:
-            return connection.scalar(select(due_rows.MARK))
+            return connection.scalar(select(due_marks.MARK))
 
     async def is_marked_by_a_listing():
         assert await hf._read_due_keys("", "checks", None, 10) == ([], None)

@@ -261,19 +261,29 @@ class Sweeper:
         log.log(level, message, what, self._shown, error)
 
 
+def encode_schedule(due_ms: int) -> int:
+    """Return the `swept_ms` that schedules the next batch for the time `due_ms`."""
+    return due_ms + HOLD_OFF_MS
+
+
+def decode_schedule(swept_ms: int) -> int:
+    """Return the time at which the next batch is due."""
+    return swept_ms - HOLD_OFF_MS
+
+
 def _read_schedule(connection: Connection) -> tuple[int, int]:
     """Return the stored cleanup timestamp `swept_ms`, and the milliseconds until the next cleanup batch is due."""
     swept_ms, now = connection.execute(select(store.c.swept_ms, now_ms())).one()
-    wait_ms = swept_ms - HOLD_OFF_MS - now
+    wait_ms = decode_schedule(swept_ms) - now
     is_clock_set_back = wait_ms > max(SWEEP_EVERY_MS, CLAIM_MS)
     return swept_ms, 0 if is_clock_set_back else max(0, wait_ms)
 
 
 def _reschedule(connection: Connection, swept_ms: int, wait_ms: int) -> int | None:
     """Schedule the next cleanup batch in `wait_ms`, by compare-and-swap on `swept_ms`. Return the new value (None on conflict)."""
-    due_ms = read_clock_ms(connection) + HOLD_OFF_MS + wait_ms
-    statement = update(store).where(store.c.swept_ms == swept_ms).values(swept_ms=due_ms)
-    return due_ms if connection.execute(statement).rowcount else None
+    scheduled_ms = encode_schedule(read_clock_ms(connection) + wait_ms)
+    statement = update(store).where(store.c.swept_ms == swept_ms).values(swept_ms=scheduled_ms)
+    return scheduled_ms if connection.execute(statement).rowcount else None
 
 
 def _claim_batch(connection: Connection, swept_ms: int) -> tuple[int, Progress, Batch] | None:
@@ -281,12 +291,7 @@ def _claim_batch(connection: Connection, swept_ms: int) -> tuple[int, Progress, 
     claimed_ms = _reschedule(connection, swept_ms, CLAIM_MS)
     if claimed_ms is None:
         return None
-    query = select(requests.c.outcome).where(requests.c.session == PROGRESS_SESSION)
-    try:
-        progress = msgspec.json.decode(connection.execute(query).scalar() or "{}", type=Progress)
-    except msgspec.DecodeError as error:
-        log.warning("the sweep starts over, because its saved progress is unreadable: %s", error)
-        progress = Progress()
+    progress = _read_progress(connection)
     dialect = get_dialect(connection)
     limits = progress.evicted_token, dialect.rows_per_batch, dialect.read_last_token(connection)
     return claimed_ms, progress, Batch(read_clock_ms(connection), *limits)
@@ -296,8 +301,20 @@ def _save_progress(
     connection: Connection, claimed_ms: int, progress: Progress, wait_ms: int
 ) -> None:
     """Save the cleanup's `progress` and schedule the next batch in `wait_ms`, unless another client has taken over the cleanup."""
-    if _reschedule(connection, claimed_ms, wait_ms) is None:
-        return
+    if _reschedule(connection, claimed_ms, wait_ms) is not None:
+        _write_progress(connection, progress)
+
+
+def _read_progress(connection: Connection) -> Progress:
+    query = select(requests.c.outcome).where(requests.c.session == PROGRESS_SESSION)
+    try:
+        return msgspec.json.decode(connection.execute(query).scalar() or "{}", type=Progress)
+    except msgspec.DecodeError as error:
+        log.warning("the sweep starts over, because its saved progress is unreadable: %s", error)
+        return Progress()
+
+
+def _write_progress(connection: Connection, progress: Progress) -> None:
     row = {"session": PROGRESS_SESSION, "request_id": 0, "names": "[]", "state": "done"}
     row["outcome"] = msgspec.json.encode(progress).decode()
     connection.execute(get_dialect(connection).build_upsert(requests, row, "outcome"))

@@ -26,8 +26,6 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sqlalchemy import insert
-
 from holdfast.stores import base
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import endings, lost_leases
@@ -372,10 +370,7 @@ def cancel_acquire(connection: Connection, session: str, request_id: int) -> int
     if known.state is None:
         if request_id > known.settled:
             refusal = base.wait_timeout_refusal("cancelled by its client before it arrived")
-            row = {"session": session, "request_id": request_id, "names": "[]", "state": "refused"}
-            connection.execute(
-                insert(tables.requests).values(**row, outcome=outcomes.encode_refusal(refusal))
-            )
+            outcomes.insert_cancellation(connection, session, request_id, refusal)
         return None
     keys = json.loads(known.names)
     if not keys:

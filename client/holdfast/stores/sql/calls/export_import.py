@@ -21,7 +21,8 @@ from holdfast.stores.sql.rows import attempts, generations, key_rows, once_rows,
 from holdfast.stores.sql.rows.access import has_table, require_table
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.schema import tables
-from holdfast.stores.sql.schema.statements import LIVE_WAITERS, NEVER_HELD
+from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
+from holdfast.stores.sql.schema.statements import LIVE_WAITERS
 from holdfast.stores.sql.schema.tables import locks, queue
 from holdfast.table.once import portable_records, verification
 from holdfast.table.once.portable_records import ImportDecision

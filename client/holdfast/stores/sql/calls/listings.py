@@ -15,7 +15,7 @@ from holdfast.stores.sql.calls import obsolete_rows
 from holdfast.stores.sql.calls.obsolete_rows import Found
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialect import get_dialect
-from holdfast.stores.sql.rows import due_rows, once_codec, once_rows
+from holdfast.stores.sql.rows import due_marks, due_rows, once_codec, once_rows
 from holdfast.stores.sql.rows.access import has_table
 from holdfast.stores.sql.schema.tables import records
 from holdfast.table.once.closed_views import build_closed_key_view
@@ -120,9 +120,9 @@ class _CandidateSearch:
         if self._uses_index and "checks" in groups:
             self.ripe = due_rows.list_ripe_keys(connection, now_ms)
         if needs_index:
-            self._scan_condition = due_rows.build_due_condition(groups, now_ms)
+            self._scan_condition = due_marks.build_due_condition(groups, now_ms)
         else:
-            self._scan_condition = once_rows.IS_PENDING
+            self._scan_condition = once_codec.IS_PENDING
 
     def find_keys(self, after: str, count: int, *, is_first_read: bool) -> Found:
         """Return the next batch of about `count` candidates after the key `after`. It has no cursor at the end of the prefix."""
@@ -164,15 +164,14 @@ def update_marks(connection: Connection, listing: Listing) -> None:
         keys = obsolete_rows.select_unlocked(connection, key, listing.unmarked, is_unmarked)
         marked = [
             {name: getattr(row, name) for name in _COLUMNS}
-            | {"recovering": once_codec.encode_mark(closure)}
+            | {"recovering": due_marks.encode_mark(closure)}
             for row in once_rows.read_listed_rows(connection, keys)
             if (closure := once_codec.decode_record(row, is_held=False).closure) is not None
         ]
         if marked:  # whole rows, because that takes one statement
             dialect.write_many_records(connection, marked)
     if len(listing.ripe) >= RIPE_ROWS_MIN:
-        # The addition keeps the planner from the index, in which it would read the whole backlog.
-        is_ripe = (due_rows.MARK + 0).between(-read_clock_ms(connection), once_codec.CHECK_MARK)
+        is_ripe = due_marks.build_ripe_recheck(read_clock_ms(connection))
         keys = obsolete_rows.select_unlocked(connection, key, listing.ripe, is_ripe)
         marking = update(records).where(dialect.is_listed(key, keys))
-        connection.execute(marking.values(recovering=once_codec.CHECK_MARK))
+        connection.execute(marking.values(recovering=due_marks.CHECK_MARK))

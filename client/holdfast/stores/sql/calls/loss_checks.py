@@ -19,7 +19,6 @@ import secrets
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import sqlalchemy as sa
 from msgspec.structs import replace
 from sqlalchemy.util import memoized_property
 
@@ -41,8 +40,8 @@ from holdfast.stores.sql.losses.markers import (
 from holdfast.stores.sql.losses.witnesses import Witness, Witnesses
 from holdfast.stores.sql.rows import periods, reserved_rows
 from holdfast.stores.sql.rows.access import can_use
+from holdfast.stores.sql.rows.server_trace import read_server_trace, replace_last_server
 from holdfast.stores.sql.schema import tables
-from holdfast.stores.sql.schema.tables import store
 from holdfast.table.once import verification
 from holdfast.table.outcomes import Granted, Imported
 from holdfast.wire import PRECAUTION_PERIOD, TTL_MS_MAX
@@ -231,10 +230,9 @@ def _list_losses(found: _Findings, *, is_new: bool, created: frozenset[str]) -> 
         return
     has_keys = inspection.has_rows(connection, tables.locks)
     if found.here.server is not None:
-        row = connection.execute(sa.select(store.c.token, store.c.number)).first()
-        token, number = row or (0, 0)
+        trace = read_server_trace(connection)
         # The sequence outlasts DROP TABLE and TRUNCATE.
-        if number or (not token and not has_keys and found.last_token):
+        if trace.had_marker or (not trace.has_seen_server and not has_keys and found.last_token):
             yield TABLES_LOST
         if found.dialect.were_tables_replaced(connection):
             yield Loss("missing_tables", "the tables were dropped, or restored without their rows")
@@ -285,10 +283,7 @@ def _raise_tokens(found: _Findings, *, is_new: bool, is_lost: bool) -> tuple[Mar
         return here, None
     may_lack_tokens = is_lost
     if here.server is not None:
-        # As in earlier releases, `token` names the server. `number` shows that the store has a marker.
-        known = connection.execute(sa.select(store.c.token)).scalar_one()
-        may_lack_tokens |= known not in (0, here.server.started_us)
-        connection.execute(sa.update(store).values(token=here.server.started_us, number=1))
+        may_lack_tokens |= replace_last_server(connection, here.server.started_us)
     if is_lost:
         last = _find_highest_token(found)
     is_skipping = may_lack_tokens and here.server is not None and last > 0

@@ -13,6 +13,7 @@ from holdfast.stores.sql.connections.pipeline import ensure_transaction, send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import groups, once_rows
 from holdfast.stores.sql.rows.access import can_use
+from holdfast.stores.sql.schema.holder_codec import NAMES_GROUP
 from holdfast.stores.sql.schema.lookups import select_by_index
 from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
@@ -20,9 +21,8 @@ from holdfast.stores.sql.schema.statements import (
     SOME_KEYS,
     WAIT_ENDS_MS,
     WAITER_NUMBER,
-    inline,
 )
-from holdfast.stores.sql.schema.tables import locks, now_ms, queue, records, sessions
+from holdfast.stores.sql.schema.tables import inline, locks, now_ms, queue, records, sessions
 from holdfast.stores.waiting import QueuedAcquireState
 
 if TYPE_CHECKING:
@@ -35,12 +35,12 @@ if TYPE_CHECKING:
 _NUMBER: Final[Any] = bindparam("a_number")
 _IS_OWN: Final = and_(queue.c.number == _NUMBER, queue.c.session == bindparam("a_session"))
 _HELD_BY_GROUP: Final = -1
-"""The `lease_left_ms` of a key that a group holds. The leases of its members count instead."""
-_IS_GROUP: Final = func.substr(locks.c.session, inline(1), inline(len(groups.ID_PREFIX))) == inline(
-    groups.ID_PREFIX
-)
+"""What `lease_left_ms` has in place of a time if a group holds the key. The leases of its members count instead.
+
+A lease that runs out during the query can give the same number. That only costs the further queries for a group.
+"""
 _LEASE_LEFT_MS: Final = (
-    select(case((_IS_GROUP, inline(_HELD_BY_GROUP)), else_=sessions.c.deadline_ms - now_ms()))
+    select(case((NAMES_GROUP, inline(_HELD_BY_GROUP)), else_=sessions.c.deadline_ms - now_ms()))
     .join_from(locks, sessions, IS_LIVE_HOLD)
     .where(locks.c.key == queue.c.key)
     .correlate(queue)
@@ -112,13 +112,16 @@ def read_state_if_blocked(
     return QueuedAcquireState(number, int(wait_left_ms), int(min(ends)), waiters_ahead)
 
 
+def _may_be_held_by_group(key_state: Row[Any]) -> bool:
+    return bool(key_state.lease_left_ms == _HELD_BY_GROUP)
+
+
 def _list_ends_of_holds(
     connection: Connection, request: StoreAcquireRequest, keys: Sequence[Row[Any]]
 ) -> list[int]:
     """Return the time until a lease ends, for each holder that blocks `request`. `keys` are the rows of `_READ_STATE`."""
-    ends = [each.lease_left_ms for each in keys if each.lease_left_ms is not None]
-    if _HELD_BY_GROUP not in ends:
-        return ends
+    if not any(map(_may_be_held_by_group, keys)):
+        return [each.lease_left_ms for each in keys if each.lease_left_ms is not None]
     ensure_transaction(connection)
     holders = list(send(connection, _READ_HOLDERS, {"some_keys": request.keys}))
     shared = groups.read_groups(connection, holders)

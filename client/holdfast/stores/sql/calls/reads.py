@@ -18,10 +18,11 @@ from holdfast.protocol.views import (
     holder_count_if_truncated,
 )
 from holdfast.stores.base import WAITERS_SHOWN_MAX, build_queued_view
-from holdfast.stores.sql.rows import groups, key_rows, once_rows, outcomes, shares
+from holdfast.stores.sql.rows import groups, once_rows, outcomes, shares
 from holdfast.stores.sql.rows.access import can_share, can_use
 from holdfast.stores.sql.rows.details import describe_holder
 from holdfast.stores.sql.rows.generations import read_generations
+from holdfast.stores.sql.schema.holder_codec import GROUP_PREFIX, decode_last_hold
 from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
     IS_SESSION_ALIVE,
@@ -98,7 +99,7 @@ def _read_holdings(connection: Connection, keys: Sequence[str]) -> dict[str, _Ho
         elif row.deadline_ms is not None:
             holdings[row.key] = _Holding([describe_holder(row, row.deadline_ms, row.now)], 1)
         else:
-            previous = key_rows.decode_last_hold(row.token, row.ended, row.session)
+            previous = decode_last_hold(row.token, row.ended, row.session)
             holdings[row.key] = _Holding(previous=previous)
     return holdings
 
@@ -146,7 +147,7 @@ def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: i
     holding = select(locks.c.key).join(sessions, is_held).where(*page_conditions(locks.c.key))
     if can_share(connection):  # a group's deadline can be later than those of its remaining members
         holding = holding.where(
-            ~_starts_with(locks.c.session, groups.ID_PREFIX) | shares.HAS_LIVE_MEMBER
+            ~_starts_with(locks.c.session, GROUP_PREFIX) | shares.HAS_LIVE_MEMBER
         )
     waiting = select(queue.c.key).select_from(LIVE_WAITERS).where(*page_conditions(queue.c.key))
     found = union(holding, waiting).subquery()

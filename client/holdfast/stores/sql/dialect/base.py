@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from holdfast.stores.sql.connections.pipeline import Rows, commit_early, send
 from holdfast.stores.sql.dialect.fast_path import UncontendedLocks
 from holdfast.stores.sql.schema import migration, statements
+from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
 from holdfast.stores.sql.schema.tables import locks, metadata, records
 
 if TYPE_CHECKING:
@@ -159,7 +160,7 @@ class Dialect(ABC):
         return send(connection, locking, {f"key_{at}": key for at, key in enumerate(sorted(keys))})
 
     def _build_row_locks(self, count: int) -> Any:
-        blank = {"token": 0, "ended": statements.NEVER_HELD}
+        blank = {"token": 0, "ended": NEVER_HELD}
         rows = [{"key": sa.bindparam(f"key_{at}"), **blank} for at in range(count)]
         return self.build_upsert(locks, rows, "key")
 

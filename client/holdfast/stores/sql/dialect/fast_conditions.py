@@ -8,8 +8,8 @@ import sqlalchemy as sa
 
 from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS, OTHER_LEASE_MS_MAX
 from holdfast.stores.sql.schema.lookups import select_by_index
-from holdfast.stores.sql.schema.statements import IS_SESSION_ALIVE, inline
-from holdfast.stores.sql.schema.tables import now_ms, queue, records, requests, sessions
+from holdfast.stores.sql.schema.statements import IS_SESSION_ALIVE
+from holdfast.stores.sql.schema.tables import inline, now_ms, queue, records, requests, sessions
 
 if TYPE_CHECKING:
     from holdfast.stores.base import StoreAcquireRequest

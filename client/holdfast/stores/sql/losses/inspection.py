@@ -8,7 +8,7 @@ import sqlalchemy as sa
 
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.losses.markers import RECORDS_LOST, Loss
-from holdfast.stores.sql.schema.statements import FLAG_SEPARATOR
+from holdfast.stores.sql.schema.holder_codec import IS_COMPLETED
 from holdfast.stores.sql.schema.tables import locks, records, sessions
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ _SCAN: Final = {DEADLINE_OPTION: 3600}
 
 def has_completed_key(connection: Connection) -> bool:
     """Return whether `holdfast_locks` shows that a result was stored."""
-    return has_rows(connection, locks, locks.c.session.startswith(f"{FLAG_SEPARATOR}completed"))
+    return has_rows(connection, locks, IS_COMPLETED)
 
 
 def has_rows(connection: Connection, table: sa.Table, *where: sa.ColumnElement[bool]) -> bool:

@@ -40,6 +40,7 @@ from holdfast.stores.sql.losses.markers import Loss, Server
 from holdfast.stores.sql.mysql import signs, tables
 from holdfast.stores.sql.mysql.tables import token_rows
 from holdfast.stores.sql.schema import statements
+from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
 from holdfast.stores.sql.schema.tables import due_index, locks, now_ms
 
 if TYPE_CHECKING:
@@ -159,9 +160,7 @@ class MysqlDialect(Dialect):
 
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
         locking = self.build_upsert(locks, {}, "key")
-        connection.execute(
-            locking, [{"key": key, "token": 0, "ended": statements.NEVER_HELD} for key in keys]
-        )
+        connection.execute(locking, [{"key": key, "token": 0, "ended": NEVER_HELD} for key in keys])
         return connection.execute(_READ_KEY_ROWS[False], {"some_keys": keys}).all()
 
     def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:

@@ -31,6 +31,7 @@ from holdfast.stores.sql.postgresql.engine import (
 )
 from holdfast.stores.sql.postgresql.fast_path import PostgresLocks
 from holdfast.stores.sql.schema import namespaces, statements
+from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
 from holdfast.stores.sql.schema.lookups import select_by_index, unindexed
 from holdfast.stores.sql.schema.namespaces import qualify_name
 from holdfast.stores.sql.schema.tables import TABLE_SET, locks, numbers, records, sessions, tokens
@@ -165,7 +166,7 @@ class PostgresDialect(Dialect):
         return statements.add_conflict_clause(postgresql.insert(table), rows, changed)
 
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
-        blank = sa.literal(0).label("token"), sa.literal(statements.NEVER_HELD).label("ended")
+        blank = sa.literal(0).label("token"), sa.literal(NEVER_HELD).label("ended")
         locking = self.build_upsert(locks, _select_listed(keys).add_columns(*blank), "key")
         return connection.execute(locking.returning(*statements.LOCK_COLUMNS[False])).all()
 

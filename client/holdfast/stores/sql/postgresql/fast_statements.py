@@ -34,21 +34,9 @@ from holdfast.stores.sql.dialect.fast_conditions import (
     SESSION,
 )
 from holdfast.stores.sql.losses import markers
-from holdfast.stores.sql.schema.statements import (
-    FLAG_SEPARATOR,
-    GROUP_PREFIX,
-    IS_HOLDER_ALIVE,
-    IS_THE_HOLD,
-    NEVER_HELD,
-    inline,
-)
-from holdfast.stores.sql.schema.tables import (
-    locks,
-    now_ms,
-    requests,
-    sessions,
-    tokens,
-)
+from holdfast.stores.sql.schema.holder_codec import NEVER_HELD, has_no_flags
+from holdfast.stores.sql.schema.statements import IS_HOLDER_ALIVE, IS_THE_HOLD
+from holdfast.stores.sql.schema.tables import inline, locks, now_ms, requests, sessions, tokens
 
 _ROW_VERSION: Final[Any] = sa.literal_column(f"{locks.name}.xmin")
 _last: Final = locks.alias("last_hold")
@@ -62,11 +50,7 @@ def _concatenate(*parts: str | sa.ColumnElement[Any]) -> sa.ColumnElement[str]:
 # failed, completed or was resolved has flags.
 _IS_CLEANLY_FREE: Final = sa.and_(
     _last.c.ended.in_([inline(NEVER_HELD), inline("released")]),
-    sa.or_(
-        _last.c.session.is_(None),
-        sa.func.strpos(_last.c.session, inline(FLAG_SEPARATOR)) == inline(0),
-        sa.func.starts_with(_last.c.session, inline(GROUP_PREFIX)),
-    ),
+    has_no_flags(_last.c.session),
 )
 _IS_STORE_AS_CHECKED: Final = sa.func.rtrim(markers.STAMP) == sa.bindparam("a_stamp", type_=sa.Text)
 

@@ -18,7 +18,7 @@ from holdfast.stores.sql.rows.once_codec import (
     encode_attempt,
     encode_closure,
 )
-from holdfast.stores.sql.schema.statements import FAILED_FLAG
+from holdfast.stores.sql.schema.holder_codec import FAILED_FLAG
 from holdfast.table.entities import Hold
 from holdfast.table.once import doubts, verification
 from holdfast.table.once.attempts import describe_inheritance

@@ -1,4 +1,4 @@
-"""The search for open keys by their due mark (`once_codec.py`), in the index `holdfast_records_due`.
+"""The search for open keys by their due mark (`due_marks.py`), in the index `holdfast_records_due`.
 
 Invariants:
 * A mark only nominates a key. Every search includes the rows without a mark, and the caller decodes each row that it gets.
@@ -12,10 +12,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import and_, or_, select
+from sqlalchemy import select
 
 from holdfast.stores.sql.dialect import get_dialect
-from holdfast.stores.sql.rows.once_codec import CHECK_MARK, DOUBT_MARK
+from holdfast.stores.sql.rows.due_marks import (
+    IS_RECOVERING,
+    MARK,
+    MARK_BY_GROUP,
+    build_ripe_condition,
+)
 from holdfast.stores.sql.schema.tables import IS_IN_DUE_INDEX, due_index, records
 
 if TYPE_CHECKING:
@@ -27,21 +32,6 @@ if TYPE_CHECKING:
 
 UNSORTED_ROWS_MAX: Final = 2_500
 """The most rows that a search sorts by key: running lookups, and checks whose time has come but that lack the common mark."""
-
-MARK: Final = records.c.recovering
-IS_UNMARKED: Final = or_(MARK.is_(None), MARK >= 0)
-_MARKS: Final = {"doubts": DOUBT_MARK, "checks": CHECK_MARK}
-
-
-def build_ripe_condition(now_ms: int) -> ColumnElement[bool]:
-    """Build the condition that a row's mark is a check time that has come."""
-    return and_(-now_ms <= MARK, MARK < CHECK_MARK)
-
-
-def build_due_condition(groups: Collection[Group], now_ms: int) -> ColumnElement[bool]:
-    """Build the condition that an open key may belong to one of `groups`, for a scan."""
-    ripe = [build_ripe_condition(now_ms)] * ("checks" in groups)
-    return or_(IS_UNMARKED, MARK.in_([_MARKS[each] for each in groups]), *ripe)
 
 
 def list_ripe_keys(connection: Connection, now_ms: int) -> list[str]:
@@ -56,11 +46,11 @@ def list_candidates(
 
     Return None if there are too many to sort. The index must exist.
     """
-    recovering = _read_index(connection, UNSORTED_ROWS_MAX, MARK >= 0)
+    recovering = _read_index(connection, UNSORTED_ROWS_MAX, IS_RECOVERING)
     if UNSORTED_ROWS_MAX in (len(recovering), len(ripe)):
         return None
     keys = [each for each in (*recovering, *ripe) if each >= first]
-    marked = [get_dialect(connection).match_in_index(MARK, _MARKS[each]) for each in groups]
+    marked = [get_dialect(connection).match_in_index(MARK, MARK_BY_GROUP[each]) for each in groups]
     for condition in (MARK.is_(None), *marked):
         keys += _read_index(connection, count, condition, records.c.key >= first)
     return sorted(keys)[:count]

@@ -31,12 +31,9 @@ from holdfast.stores.sql.rows import key_rows, shares
 from holdfast.stores.sql.rows.access import can_share
 from holdfast.stores.sql.rows.details import HoldDetails, decode_hold_details, encode_details
 from holdfast.stores.sql.schema import tables
+from holdfast.stores.sql.schema.holder_codec import encode_group_id, is_group_id
 from holdfast.stores.sql.schema.lookups import unindexed
-from holdfast.stores.sql.schema.statements import (
-    GRANT_KEYS_WITH_DETAILS,
-    GROUP_PREFIX,
-    LOCK_SESSION,
-)
+from holdfast.stores.sql.schema.statements import GRANT_KEYS_WITH_DETAILS, LOCK_SESSION
 from holdfast.stores.sql.schema.tables import locks, now_ms, sessions
 from holdfast.table.outcomes import Previous
 
@@ -47,9 +44,6 @@ if TYPE_CHECKING:
 
     from holdfast.stores.base import StoreAcquireRequest
     from holdfast.table.outcomes import Ended
-
-ID_PREFIX: Final = GROUP_PREFIX
-"""The start of the id of a group's session. No client's session can have such an id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +148,7 @@ _WRITE_DETAILS: Final = (
 
 def is_held_by_group(row: Row[Any]) -> bool:
     """Return whether a row of `holdfast_locks` names a group as its holder."""
-    return row.ended is None and (row.session or "").startswith(ID_PREFIX)
+    return row.ended is None and is_group_id(row.session)
 
 
 def read_groups(connection: Connection, rows: Iterable[Row[Any]]) -> dict[str, Group]:
@@ -210,7 +204,7 @@ def join_groups(
     ids = {key: group.id for key, group in present.items()}
     raise_deadlines(connection, ids.values(), lease_ms)
     for number, (key, previous) in enumerate(free.items()):
-        ids[key] = f"{ID_PREFIX}{member.token}-{number}"
+        ids[key] = encode_group_id(member.token, number)
         details = replace(member, context=None, limit=request.limit, previous=previous)
         _start_group(connection, key, ids[key], details, lease_ms)
     for key, group_id in ids.items():

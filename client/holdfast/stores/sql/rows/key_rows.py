@@ -1,13 +1,11 @@
 """Access to the `holdfast_locks` table: row locking and the last hold of each key.
 
-Invariant: `ended` only gets values that earlier releases know, because they pass it on to their callers. Details (completed,
-failed, resolved, a floor) replace the `session` of an ended hold. No release reads that column after the end, and every grant
-overwrites it, so the details need no DDL and cannot be mistaken for those of a later hold.
+`schema/holder_codec.py` has the encoding of a last hold.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import update
 
@@ -15,12 +13,11 @@ from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows.details import HoldDetails, describe_holder, encode_details
+from holdfast.stores.sql.schema.holder_codec import decode_last_hold, encode_last_hold
 from holdfast.stores.sql.schema.statements import (
-    FLAG_SEPARATOR,
     GRANT_KEYS,
     GRANT_KEYS_WITH_DETAILS,
     LOCK_HELD_KEYS,
-    NEVER_HELD,
     SELECT_SESSIONS,
     SET_LAST_HOLD,
     has_details,
@@ -38,7 +35,6 @@ if TYPE_CHECKING:
 
 CHANGED_KEYS: Final = "holdfast_changed_keys"
 """The name in `Connection.info` of the keys whose waiters in this process are woken after the commit."""
-_FLOOR_PREFIX: Final = "floor="
 
 
 class SessionOverdue(Refusal):
@@ -118,29 +114,6 @@ def expire_if_overdue(connection: Connection, session: str) -> None:
     )
 
 
-def decode_last_hold(
-    token: int | None, ended: Ended | Literal["never"] | None, session: str | None
-) -> Previous | None:
-    """Decode the last hold from the columns of a free key. A hold that was never ended has expired."""
-    if not token or ended == NEVER_HELD:
-        return None
-    details = (session or "").split(FLAG_SEPARATOR)[1:]
-    return Previous(
-        int(token),
-        "completed" if "completed" in details else ended or "expired",
-        floor=_decode_floor(details),
-        resolved="resolved" in details,
-        failed="failed" in details,
-    )
-
-
-def _decode_floor(details: Sequence[str]) -> int | None:
-    for each in details:
-        if each.startswith(_FLOOR_PREFIX):
-            return int(each.removeprefix(_FLOOR_PREFIX))
-    return None
-
-
 def grant_keys(
     connection: Connection,
     keys: Sequence[str],
@@ -159,7 +132,9 @@ def grant_keys(
 def free_keys(connection: Connection, holds: Mapping[str, Previous | None]) -> None:
     """Mark each key in `holds` as free, and store its value as the key's previous holder. The caller must have locked the rows."""
     for key, hold in holds.items():
-        send(connection, SET_LAST_HOLD, _encode_last_hold(key, hold))
+        token, ended, session = encode_last_hold(hold)
+        values = {"a_key": key, "a_token": token, "an_end": ended, "details": session}
+        send(connection, SET_LAST_HOLD, values)
 
 
 def notify_waiters(connection: Connection, keys: Iterable[str], *, only_first: bool = True) -> None:
@@ -172,18 +147,3 @@ def notify_waiters(connection: Connection, keys: Iterable[str], *, only_first: b
 def is_unfinished(hold: Previous) -> bool:
     """Return whether the hold failed, expired or was forced, so that its work may be half done."""
     return hold.failed or hold.ended in UNCLEAN
-
-
-def _encode_last_hold(key: str, hold: Previous | None) -> dict[str, object]:
-    if hold is None:
-        return {"a_key": key, "a_token": 0, "an_end": NEVER_HELD, "details": None}
-    is_completed = hold.ended == "completed"
-    details = {"completed": is_completed, "failed": hold.failed, "resolved": hold.resolved}
-    if hold.floor is not None:
-        details[f"{_FLOOR_PREFIX}{hold.floor}"] = True
-    return {
-        "a_key": key,
-        "a_token": hold.token,
-        "an_end": "released" if is_completed else hold.ended,
-        "details": "".join(FLAG_SEPARATOR + name for name, applies in details.items() if applies),
-    }

@@ -9,8 +9,7 @@ are erased by whoever ends the attempt or the doubt.
 | an attempt was granted | its own | that of the inherited doubt | its own | `running`, and the inherited `doubt` |
 | its end was recorded | that of the doubt | the due mark | null | `doubt` |
 
-The due mark is a negative number that says when the key needs a lookup. Earlier releases ignore `recovering` once the end was
-recorded, and overwrite it whenever they write the row. So a mark is never outdated, but their rows have none.
+The due mark is a negative number that says when the key needs a lookup (`due_marks.py`).
 
 A payment's note is also appended to the digest. Earlier releases drop the details that they do not know when they record the end
 of an attempt, but they keep the digest.
@@ -29,8 +28,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 import msgspec
 from msgspec.structs import replace
+from sqlalchemy import func
 
 from holdfast.runtime.logs import log
+from holdfast.stores.sql.rows.due_marks import encode_mark
+from holdfast.stores.sql.schema.tables import records
 from holdfast.table.entities import Closure, DoubtDetails, Hold
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.once import doubts
@@ -41,17 +43,13 @@ if TYPE_CHECKING:
     from sqlalchemy import Row
 
 
-PENDING_PREFIX: Final = "\x01"
+_PENDING_PREFIX: Final = "\x01"
 """The prefix of a pending key's stored digest. No request has such a digest, so clients of earlier releases are refused the key."""
 
-NOTE_SEPARATOR: Final = "\x02"
+_NOTE_SEPARATOR: Final = "\x02"
 """The separator between a stored digest and a payment's JSON note. The suffix also keeps lookups of release 0.2.0 off the key."""
-
-DOUBT_MARK: Final = -1
-"""The due mark of a key whose outcome is unknown or unbooked."""
-
-CHECK_MARK: Final = -2
-"""The due mark of a pending key whose check time has come. Any lower mark is a negated check time."""
+IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == _PENDING_PREFIX
+"""The condition that a record's digest was encoded as pending."""
 
 
 class DatabaseMoment(msgspec.Struct, frozen=True):
@@ -150,7 +148,7 @@ def decode_record(row: Row[Any], *, is_held: bool) -> KeyRecord:
 
 def _decode_as_stored(row: Row[Any], *, is_held: bool) -> KeyRecord:
     key, now_ms = row.key, row.now
-    digest, note = _decode_digest(row.digest)
+    digest, note = decode_digest(row.digest)
     if row.expires_ms is not None:
         # Without a digest, the result is any text that a user has passed to `complete`.
         result = (row.result if digest is None else _unescape(row.result)).decode(
@@ -204,7 +202,7 @@ def _unescape(stored: bytes) -> bytes:
 
 
 def _decode_hold(row: Row[Any], running: _RunningAttempt, doubt: Closure | None) -> Hold:
-    key, digest = row.key, running.digest.partition(NOTE_SEPARATOR)[0]
+    key, digest = row.key, running.digest.partition(_NOTE_SEPARATOR)[0]
     flags = (False, running.any_digest, False, running.payment)
     terms = Terms(attempt=Attempt(key, digest, True, running.arguments, *flags))
     head = (row.token, row.session, (key,), running.owner, terms, running.context)
@@ -249,7 +247,7 @@ def encode_attempt(
     )
     return {
         "token": hold.token,
-        "digest": _encode_digest(digest, note, is_pending=is_pending),
+        "digest": encode_digest(digest, note, is_pending=is_pending),
         "recovering": None if doubt is None else doubt.token,
         "session": hold.session,
         "result": _encode(details),
@@ -268,18 +266,10 @@ def encode_closure(closure: Closure, completed_by: str | None = None) -> dict[st
         }
     return {
         "token": closure.token,
-        "digest": _encode_digest(closure.digest, closure.note, is_pending=closure.is_pending),
+        "digest": encode_digest(closure.digest, closure.note, is_pending=closure.is_pending),
         "result": _encode(_Details(closure.details, closure.ended)),
         "recovering": encode_mark(closure),
     }
-
-
-def encode_mark(closure: Closure) -> int:
-    """Return the due mark of a key that is in doubt or pending."""
-    if (details := closure.details) is None or details.check_at_ms is None or details.note:
-        return DOUBT_MARK
-    is_overdue = details.check_at_ms <= max(details.body_ended_ms, details.later_ms or 0)
-    return CHECK_MARK if is_overdue else min(CHECK_MARK, -details.check_at_ms)
 
 
 def encode_age(since_ms: int) -> bytes:
@@ -287,20 +277,21 @@ def encode_age(since_ms: int) -> bytes:
     return _encode(_Details(DoubtDetails(since_ms)))
 
 
-def _encode_digest(digest: str | None, note: str | None, *, is_pending: bool) -> str | None:
-    return _append_note(f"{PENDING_PREFIX}{digest}", note) if is_pending else digest
+def encode_digest(digest: str | None, note: str | None, *, is_pending: bool) -> str | None:
+    """Return the `digest` column for the hash of a call's arguments. Only that of a pending key includes a payment's `note`."""
+    return _append_note(f"{_PENDING_PREFIX}{digest}", note) if is_pending else digest
 
 
 def _append_note(digest: str, note: str | None) -> str:
     # In ASCII, because the note is written after the payment, when a database in another encoding must not refuse it.
-    return f"{digest}{NOTE_SEPARATOR}{json.dumps(note)}" if note else digest
+    return f"{digest}{_NOTE_SEPARATOR}{json.dumps(note)}" if note else digest
 
 
-def _decode_digest(column: str | None) -> tuple[str | None, str | None]:
+def decode_digest(column: str | None) -> tuple[str | None, str | None]:
     """Split the `digest` column into the hash of the call's arguments and the note in which a payment records its outcome."""
     if column is None:
         return None, None
-    digest, _, note = column.removeprefix(PENDING_PREFIX).partition(NOTE_SEPARATOR)
+    digest, _, note = column.removeprefix(_PENDING_PREFIX).partition(_NOTE_SEPARATOR)
     try:
         return digest, msgspec.json.decode(note, type=str) if note else None
     except ValueError as error:

@@ -11,13 +11,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import and_, bindparam, case, func, null, or_, select
+from sqlalchemy import and_, bindparam, case, null, or_, select
 
 from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
-from holdfast.stores.sql.rows import once_codec
 from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
 from holdfast.stores.sql.schema.lookups import look_up, select_by_index, unindexed
@@ -46,7 +45,6 @@ SCANNED_ROWS_MIN: Final = 100
 """The fewest rows that one statement of a listing reads, since its filter may drop some."""
 
 _IS_HELD: Final = sessions.c.id.isnot(None)
-IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == once_codec.PENDING_PREFIX
 _IS_DONE: Final = unindexed(records.c.expires_ms).isnot(None)
 _writer: Final = sessions.alias("writer")
 _OWN: Final = select(

@@ -22,8 +22,8 @@ from holdfast.stores.sql.rows import forces, shares
 from holdfast.stores.sql.rows.attempts import describe_repeated_grant
 from holdfast.stores.sql.rows.details import WaitDetails, decode_wait_details
 from holdfast.stores.sql.rows.key_rows import require_live_session
-from holdfast.stores.sql.schema.statements import DEQUEUE, IS_THE_REQUEST, bind_all_columns, inline
-from holdfast.stores.sql.schema.tables import locks, requests, sessions
+from holdfast.stores.sql.schema.statements import DEQUEUE, IS_THE_REQUEST, bind_all_columns
+from holdfast.stores.sql.schema.tables import inline, locks, requests, sessions
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
 
@@ -222,6 +222,14 @@ def insert_request(
         "state": state,
     }
     send(connection, _INSERT, _BLANK | row | values)
+
+
+def insert_cancellation(
+    connection: Connection, session: str, request_id: int, refusal: Refusal
+) -> None:
+    """Refuse a request that has not arrived yet. Its fingerprint is null, so `replay_outcome` refuses whatever has this id."""
+    row = {"session": session, "request_id": request_id, "names": "[]", "state": "refused"}
+    connection.execute(insert(requests).values(**row, outcome=encode_refusal(refusal)))
 
 
 def read_wait_details(

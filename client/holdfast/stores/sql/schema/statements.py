@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import (
     BigInteger,
     Select,
-    Text,
     and_,
     bindparam,
     case,
@@ -23,6 +22,7 @@ from sqlalchemy import (
     update,
 )
 
+from holdfast.stores.sql.schema.holder_codec import FAILED_FLAG
 from holdfast.stores.sql.schema.lookups import (
     has_row,
     look_up,
@@ -47,13 +47,6 @@ if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, Connection, Table, Update
     from sqlalchemy.dialects import postgresql, sqlite
 
-NEVER_HELD: Final = "never"
-"""The `ended` value of a placeholder row for a key that has never been held."""
-FLAG_SEPARATOR: Final = "!"
-"""The separator before each flag of an ended hold in the `session` column. Session ids cannot contain it."""
-GROUP_PREFIX: Final = "!group-"
-"""The start of the id of a group's session (`groups.py`). It is no flag, although it may stay in the row of an ended hold."""
-FAILED_FLAG: Final = f"{FLAG_SEPARATOR}failed"
 RECORD_VALUES: Final = tuple(each.name for each in records.c if not each.primary_key)
 _FIRST_LOCK_COLUMNS: Final = [each for each in locks.c if each.name != DETAILS_COLUMN]
 LOCK_COLUMNS: Final[dict[bool, Sequence[ColumnElement[Any]]]] = {
@@ -61,13 +54,6 @@ LOCK_COLUMNS: Final[dict[bool, Sequence[ColumnElement[Any]]]] = {
     False: [*_FIRST_LOCK_COLUMNS, null().label(DETAILS_COLUMN)],
 }
 """The columns with which a row of `holdfast_locks` is read, by `has_details`."""
-
-
-def inline(value: str | int) -> ColumnElement[Any]:
-    """Return a constant as SQL text, which unlike a parameter costs nothing at each execution. A text must have no apostrophe."""
-    if isinstance(value, str):
-        return literal_column(f"'{value}'", Text)
-    return literal_column(str(value), BigInteger)
 
 
 def has_details(connection: Connection) -> bool:

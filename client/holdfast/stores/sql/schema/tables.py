@@ -46,7 +46,7 @@ store = sa.Table(
 )
 """The single-row table of schema version and counters.
 
-On SQLite, `token` and `number` stand in for sequences. On a server, `token` identifies the last server seen, or is 0.
+On SQLite, `token` and `number` stand in for sequences. On a server, they are evidence of lost data (`rows/server_trace.py`).
 """
 
 sessions = sa.Table(
@@ -74,7 +74,7 @@ locks = sa.Table(
 """The table with the current or last hold of each key.
 
 `ended` is null while the hold lasts as long as its session, and `never` for a row created only to be locked. After the end,
-`session` may hold details instead of an id (`key_rows.py`). A table of an earlier release lacks `hold_details` (`EXTENSIONS`).
+`session` may hold details instead of an id (`holder_codec.py`). A table of an earlier release lacks `hold_details` (`EXTENSIONS`).
 """
 sa.Index("holdfast_locks_session", locks.c.session, locks.c.token)
 
@@ -226,6 +226,13 @@ class now_ms(DialectExpression):
         "mysql": "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000)",
         "sqlite": "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)",
     }
+
+
+def inline(value: str | int) -> sa.ColumnElement[Any]:
+    """Return a constant as SQL text, which unlike a parameter costs nothing at each execution. A text must have no apostrophe."""
+    if isinstance(value, str):
+        return sa.literal_column(f"'{value}'", sa.Text)
+    return sa.literal_column(str(value), sa.BigInteger)
 
 
 def prepare_database(connection: Connection) -> bool:

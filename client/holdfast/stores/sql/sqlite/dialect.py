@@ -19,15 +19,9 @@ from holdfast.stores.sql.dialect.base import LOCK_SECONDS, Dialect
 from holdfast.stores.sql.losses import inspection, markers
 from holdfast.stores.sql.losses.witnesses import WitnessFile
 from holdfast.stores.sql.schema import migration, statements
-from holdfast.stores.sql.schema.statements import LOCK_COLUMNS, NEVER_HELD, add_conflict_clause
-from holdfast.stores.sql.schema.tables import (
-    due_index,
-    locks,
-    queue,
-    records,
-    requests,
-    store,
-)
+from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
+from holdfast.stores.sql.schema.statements import LOCK_COLUMNS, add_conflict_clause
+from holdfast.stores.sql.schema.tables import due_index, locks, queue, records, requests, store
 from holdfast.stores.sql.sqlite import pool, statistics, wake_sockets
 from holdfast.stores.sql.sqlite.engine import (
     diagnose_open_failure,

@@ -33,7 +33,7 @@ from holdfast.stores.sql.dialect.fast_path import (
 )
 from holdfast.stores.sql.rows import outcomes
 from holdfast.stores.sql.rows.details import HoldDetails, encode_details
-from holdfast.stores.sql.rows.key_rows import decode_last_hold
+from holdfast.stores.sql.schema.holder_codec import decode_last_hold
 from holdfast.stores.sql.schema.statements import add_conflict_clause, bind_all_columns
 from holdfast.stores.sql.schema.tables import locks, now_ms, sessions, store
 from holdfast.stores.sql.sqlite.tokens import NEXT_TOKEN
