@@ -2,6 +2,10 @@
 
 Invariant: a session ends once. A renewal and an end of the same session lock its row, so the second one sees what the first has
 committed.
+
+Whatever extends a session's lease must first raise the deadlines of its groups, with `renew_groups`. Workers of older releases
+read only a group's deadline, and would otherwise take a key from a live reader (`rows/groups.py`).
+tests/upgrade/test_older_sql_workers.py runs such workers.
 """
 
 from __future__ import annotations

@@ -4,6 +4,12 @@
 connection, and with the commit. So a transaction behaves as if each statement had run when it was sent, except that its error
 is raised later. psycopg and PyMySQL have a queue (`postgresql/pipeline.py`, `mysql/pipeline.py`); with SQLite
 (`sqlite/pipeline.py`) and other drivers, `send` executes at once.
+
+Two rules follow for the code of a transaction:
+* Do not catch a statement's error around `send`. That works on SQLite, but with a queue the error comes from a later read or from
+  the commit, outside the handler.
+* Go on after `commit_early` only if that commit has decided nothing. The whole work is repeated if a later statement fails in
+  certain ways, as when a prepared statement is lost (`postgresql/preparing.py`), and would then meet its own first commit.
 """
 
 from __future__ import annotations

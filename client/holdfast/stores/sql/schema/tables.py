@@ -2,6 +2,14 @@
 
 Tables are created on first use (`migration.py`, `mysql/tables.py`). `holdfast_store` has the schema version.
 Times are milliseconds of the database's clock, so clients need not agree on the time. `sweeping.py` keeps the tables bounded.
+
+Before you store something new:
+* Workers of older releases use the same tables, and write rows without the columns that they do not know. So they grant a key
+  without clearing a new field of its row, which then seems to describe their hold. Store the hold's token in the field, and
+  ignore the field if the row has another token, as `rows/details.py` does.
+* A role may lack the right to run DDL, so whatever was added later may be missing: today `ADDED_TABLES` and `EXTENSIONS`. A
+  statement that names a missing column or table fails, even for a plain lock. So select `LOCK_COLUMNS` and never all of `locks`,
+  and ask `can_share` or `can_use` (`rows/access.py`) before you use an added table.
 """
 
 from __future__ import annotations
