@@ -8,7 +8,7 @@ Every run tries the same examples, here as in CI. `--hypothesis-seed=NUMBER` tri
 from __future__ import annotations
 
 import gc
-from typing import TYPE_CHECKING
+from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -16,9 +16,6 @@ from hypothesis.internal.conjecture import providers
 
 from holdfast.__main__ import GC_THRESHOLD
 from holdfast.runtime import private_loop
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
 
 pytest_plugins = (
     "kit.requirements",

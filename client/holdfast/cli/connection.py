@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -11,6 +12,7 @@ import click
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.errors import Result, run_coroutine_or_exit
+from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import fail, print_warning
 from holdfast.connection.credentials import (
     ENV_BEARER,
@@ -26,9 +28,6 @@ from holdfast.stores.capabilities import SQL_STORES
 from holdfast.stores.sqlite_paths import read_sqlite_path
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from holdfast.cli.options import CommandFunction
     from holdfast.stores.sql.presence import Presence
 
 ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
