@@ -135,6 +135,8 @@ def upgrade_while_one_node_is_stopped(cluster: Cluster) -> None:
 
 def let_level_rise(cluster: Cluster) -> None:
     cluster.operator.run(f"sed -i /^format_level_max:/d {CONFIG}")
+    # Without a new format level, the pin had the default value, so its removal is no change.
+    cluster.operator.add_setting("console: false")
     bundles = cluster.operator.write_bundles()
     for node in cluster.nodes:
         _renew_certificates(cluster, node, bundles)
@@ -147,7 +149,7 @@ def let_level_rise(cluster: Cluster) -> None:
 
 
 def read_warnings_in_journal(cluster: Cluster) -> None:
-    """Find the warning that the node logged when it reloaded its configuration without the pin."""
+    """Find the warning that the node logged when it reloaded settings that need a restart."""
     warnings = cluster.n1.follow("journalctl -u holdfast@n1 -p warning")
     require_text(warnings, "config_needs_restart")
     require("config_reloaded" not in warnings, "lines of a lower priority are left out")
