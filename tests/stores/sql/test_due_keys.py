@@ -92,7 +92,7 @@ def test_listings_are_the_same_with_any_marks_and_without_the_index(engine, monk
             patch.setattr(due_rows, "UNSORTED_ROWS_MAX", 2)
             compare()
         compare(updates_marks=True)
-        stale = due_rows.IS_UNMARKED | due_rows.build_ripe_condition(RIPE_MS)
+        stale = due_marks.IS_UNMARKED | due_marks.build_ripe_condition(RIPE_MS)
         assert not connection.execute(select(records).where(stale, records.c.key.like("b%"))).all()
         compare()
         due_index.drop(connection)

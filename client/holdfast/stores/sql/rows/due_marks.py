@@ -35,6 +35,7 @@ MARK_BY_GROUP: Final = {"doubts": DOUBT_MARK, "checks": CHECK_MARK}
 MARK: Final = records.c.recovering
 IS_RECOVERING: Final = MARK >= 0
 """The condition that the column has the token of a doubt, and so no mark."""
+IS_UNMARKED: Final = or_(MARK.is_(None), IS_RECOVERING)
 
 
 def encode_mark(closure: Closure) -> int:
@@ -49,7 +50,7 @@ def build_due_condition(groups: Collection[Group], now_ms: int) -> ColumnElement
     """Build the condition that an open key may belong to one of `groups`, for a scan. That includes all keys without a mark."""
     marks = [MARK_BY_GROUP[each] for each in groups]
     ripe = [build_ripe_condition(now_ms)] if "checks" in groups else []
-    return or_(MARK.is_(None), IS_RECOVERING, MARK.in_(marks), *ripe)
+    return or_(IS_UNMARKED, MARK.in_(marks), *ripe)
 
 
 def build_ripe_condition(now_ms: int) -> ColumnElement[bool]:
