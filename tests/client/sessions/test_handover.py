@@ -33,8 +33,8 @@ def test_grant_delivery_state_follows_transition_table_for_every_event_sequence(
             assert event not in wins or result == (state == wins[event]), events
 
 
-def test_architecture_diagram_shows_every_grant_delivery_state():
-    page = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text()
+def test_documented_diagram_shows_every_grant_delivery_state():
+    page = (Path(__file__).parents[3] / "docs/internals/calls.md").read_text()
     (diagram,) = [
         each for each in re.findall(r"```\n(.*?)```", page, re.DOTALL) if "requested" in each
     ]

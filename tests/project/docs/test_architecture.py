@@ -1,4 +1,4 @@
-"""ARCHITECTURE.md names files and tests that exist, and the functions that an acquire calls."""
+"""The pages for maintainers name files and tests that exist, and the functions that an acquire calls."""
 
 from __future__ import annotations
 
@@ -13,6 +13,13 @@ import holdfast
 
 ROOT = Path(__file__).parents[3]
 TEXT = (ROOT / "ARCHITECTURE.md").read_text()
+CALLS = (ROOT / "docs/internals/calls.md").read_text()
+WHICH_TESTS = (
+    (ROOT / "CONTRIBUTING.md")
+    .read_text()
+    .partition("# Which tests to run\n")[2]
+    .partition("\n#")[0]
+)
 TEST_FILE = re.compile(r"`((?:tests/)?(?:[a-z_]+/)*test_[a-z_]+\.py)((?:::[A-Za-z_0-9]+)*)`")
 FOLDER = re.compile(r"`((?:client|coordinator|jepsen_like|deploy|bench|tools)/[a-z_/]*)`")
 
@@ -27,7 +34,9 @@ def file_of(name: str) -> Path:
     return found[0]
 
 
-@pytest.mark.parametrize(("name", "case"), sorted(set(TEST_FILE.findall(TEXT))))
+@pytest.mark.parametrize(
+    ("name", "case"), sorted(set(TEST_FILE.findall(TEXT + CALLS + WHICH_TESTS)))
+)
 def test_tests_cited_in_the_architecture_document_exist(name: str, case: str) -> None:
     text = file_of(name).read_text()
     for part in filter(None, case.split("::")):
@@ -37,6 +46,21 @@ def test_tests_cited_in_the_architecture_document_exist(name: str, case: str) ->
 @pytest.mark.parametrize("name", sorted(set(FOLDER.findall(TEXT))))
 def test_folders_cited_in_the_architecture_document_exist(name: str) -> None:
     assert (ROOT / name).is_dir()
+
+
+def test_test_folders_named_for_contributors_exist() -> None:
+    paths = re.findall(r"\btests/[\w/.]*\w", WHICH_TESTS)
+    assert len(paths) > 20
+    assert [each for each in paths if not (ROOT / each).exists()] == []
+
+
+def test_every_package_has_a_place_in_the_code_map() -> None:
+    code_map = TEXT.partition("## Code map")[2].split("```")[1].split()
+    packages = [
+        *ROOT.glob("client/holdfast/*/__init__.py"),
+        *ROOT.glob("coordinator/*_coordinator/*/__init__.py"),
+    ]
+    assert [each for each in packages if f"{each.parent.name}/" not in code_map] == []
 
 
 def test_packages_in_the_code_map_exist() -> None:
@@ -87,7 +111,7 @@ def acquire_on_the_event_loop(client):
     ],
 )
 def test_acquire_calls_the_functions_of_its_documented_path_in_order(heading, acquire, tmp_path):
-    section = TEXT.partition(f"### {heading}\n")[2].partition("\n#")[0]
+    section = CALLS.partition(f"### {heading}\n")[2].partition("\n#")[0]
     path = re.findall(r"^\| `([\w.]+)` \| `([\w/]+\.py)` \|", section, re.MULTILINE)
     later_calls = iter(record_calls(f"sqlite:///{tmp_path}/locks.db", acquire))
     assert len(path) >= 5
