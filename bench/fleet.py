@@ -14,6 +14,7 @@ Parts:
     once        `once` with a million records on disk, relative to a plain lock cycle
     payments    `payment` and `once` on a cluster and on PostgreSQL, and `once` on MySQL and MariaDB, beside a DBOS workflow
     latency     percentiles at a fixed arrival rate, without added delays
+    typescript  cycles of the TypeScript client, beside the npm package etcd3 and the Python client
     fast-paths  each fast path, relative to the same code without it
 """
 
@@ -33,7 +34,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import report
-from drivers import stores, wrk
+from drivers import stores, typescript, wrk
 from measuring import FOLDER, answer, parser
 from peers import (
     PACKAGES,
@@ -47,6 +48,8 @@ from peers import (
     sqlite_file,
 )
 from rounds import Contender, Shape, compare, start_workers
+
+import holdfast
 
 SHAPES: Final = {
     "single": Shape("1 process", 1, 1),
@@ -65,6 +68,8 @@ ARRIVALS_PER_SECOND: Final = 400
 """The rate of the latency part: under half of what the slowest contender can do."""
 RECORDS, QUICK_RECORDS = 1_000_000, 20_000
 QUICK_ROUNDS, QUICK_SECONDS = 2, 0.4
+NODE_WARM_UP_SECONDS: Final = 3.0
+"""The time for Node.js to compile a client's hot functions, in addition to the warm-up of every contender."""
 NO_PIPELINE: Final = {
     "holdfast.stores.sql.connections.pipeline.enable_pipelines": "lambda *_: None"
 }
@@ -274,6 +279,47 @@ async def measure_latency(run: Run) -> None:
     await run.compare("local", contenders, 5, 5)
 
 
+@contextlib.asynccontextmanager
+async def connect_node(
+    run: Run, server: Server, module: Path, endpoints: str, call: str, shape: Shape
+) -> AsyncIterator[Contender]:
+    async with typescript.start_worker(module, endpoints, call, shape.concurrency) as load:
+        if not run.arguments.quick:
+            await load(NODE_WARM_UP_SECONDS)
+        yield Contender(server, load)
+
+
+async def list_leader_last(server: Server) -> str:
+    """Return a cluster's endpoints with a follower first, as two of three users have them."""
+    endpoints = server.address["endpoints"]
+    async with holdfast.connect(endpoints) as client:
+        status = await client.status()
+    leader = next(node.http for node in status.nodes if node.name == status.leader)
+    return ",".join(sorted(endpoints, key=lambda each: each == leader))
+
+
+async def measure_typescript(run: Run) -> None:
+    require_program("npm")
+    ours = typescript.build_client(run.directory)
+    released = typescript.build_released_client(run.directory)
+    etcd3, etcd3_version = typescript.install_etcd3(run.directory)
+    cluster, peer = await run.start_holdfast(), await run.start(etcd.Server())
+    run.result["versions"] |= {"Node.js": typescript.read_node_version(), "etcd3": etcd3_version}
+    from peers.etcd_client import leader_port
+
+    for shape in (Shape("1 task", 1, 1, is_async=True), TASKS_64):
+        nodes = await list_leader_last(cluster)
+        etcd_leader = f"http://127.0.0.1:{await leader_port(peer.address)}"
+        contenders = {
+            "typescript": connect_node(run, cluster, ours, nodes, "lock", shape),
+            "etcd3": connect_node(run, peer, etcd3, etcd_leader, "etcd-lease", shape),
+            "released": connect_node(run, cluster, released, nodes, "lock", shape),
+            "etcd3-lock": connect_node(run, peer, etcd3, etcd_leader, "etcd-lock", shape),
+            "python": connect("holdfast", cluster, shape),
+        }
+        await run.compare(shape.title, contenders, 13, 1)
+
+
 def switch_off(fast_path: str, directory: Path) -> dict[str, str]:
     """Return the environment in which a Python process runs without a fast path."""
     folder = directory / fast_path
@@ -344,6 +390,7 @@ PARTS: Final = {
     "once": measure_once,
     "payments": measure_payments,
     "latency": measure_latency,
+    "typescript": measure_typescript,
     "fast-paths": measure_fast_paths,
 }
 

@@ -17,6 +17,7 @@ from measuring import FOLDER
 
 PATH = FOLDER / "results" / "published.json"
 MEASURED_FOLDERS: Final = ("bench", "client/holdfast", "coordinator")
+MEASURED_NODE_FILES: Final = ("client/typescript/src/**/*.ts", "bench/drivers/*.mjs")
 MACHINE_FACTS: Final = ("cpu", "cores", "file_system", "python", "python_build")
 TOTALS: Final = ("rounds", "samples", "locks_lost", "locks_held")
 WORST_CASES: Final = ("max_ms", "stolen_cores", "other_cores")
@@ -46,6 +47,9 @@ def digest_code() -> str:
         for path in sorted((FOLDER.parent / folder).rglob("*.py")):
             if not path.is_relative_to(FOLDER / "scratch"):
                 digest.update(path.read_bytes())
+    for pattern in MEASURED_NODE_FILES:
+        for path in sorted(FOLDER.parent.glob(pattern)):
+            digest.update(path.read_bytes())
     return digest.hexdigest()
 
 

@@ -45,6 +45,14 @@ STORE_TARGETS: Final = {
     "Redis": (0.6, 0.6, 0.5),
 }
 """The least ratio to the plain lock, for each of `STORE_SHAPES`."""
+TYPESCRIPT_RELEASE: Final = "0.6.0"
+TYPESCRIPT_CLIENTS: Final = {
+    "typescript": "the TypeScript client",
+    "released": f"the TypeScript client of {TYPESCRIPT_RELEASE}",
+    "python": "Python's asynchronous client",
+    "etcd3": "etcd3, two transactions under one lease",
+    "etcd3-lock": "etcd3's `lock()`",
+}
 FAST_PATH_LOADS: Final = {
     "client": "256 tasks",
     "direct-stream": "32 processes",
@@ -226,6 +234,21 @@ def render_poolers(part: Part) -> str:
     return render_pairs(part, ["pooler and workers", "peer", "Holdfast"], "peer", "holdfast")
 
 
+def render_typescript(part: Part) -> str:
+    rows = [
+        [
+            shape,
+            title,
+            format_rate_and_cpu(row[name]),
+            "" if name == "etcd3" else format_ratio(row[name], row["etcd3"]),
+        ]
+        for shape, row in part["comparisons"].items()
+        for name, title in TYPESCRIPT_CLIENTS.items()
+    ]
+    head = ["workers", "client", "cycles a second", "to etcd3 under one lease"]
+    return format_table(head, rows, labels=2)
+
+
 def render_baseline(part: Part) -> str:
     return render_pairs(part, ["workers", "baseline", "this tree"], "baseline", "this tree")
 
@@ -294,6 +317,7 @@ RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "once": render_once,
     "payments": render_payments,
     "latency": render_latency,
+    "typescript": render_typescript,
     "failover": render_failover,
     "fast-paths": render_fast_paths,
     "baseline": render_baseline,
@@ -365,6 +389,8 @@ def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, fl
         ("shapes", "32 threads", "holdfast", "redis", 1.5),
         ("shapes", "256 tasks", "holdfast", "redis", 1.3),
         ("production", "64 tasks", "restricted", "default", 0.95),
+        ("typescript", "1 task", "typescript", "etcd3", 0.95),
+        ("typescript", "64 tasks", "typescript", "etcd3", 2.0),
         ("once", "32 processes", "once", "cycle", 0.8),
         ("payments", "16 processes", "cluster-payment", "dbos", 3.0),
         ("payments", "16 processes", "postgres-payment", "dbos", 2.0),

@@ -2,6 +2,7 @@
 
 With `--baseline CHECKOUT`, the TypeScript client runs on this tree's nodes and on those of another checkout instead.
 Each client is one process. Build the package first: `npm ci && npm run build` in client/typescript.
+The published comparison with etcd3 is the part `typescript` of fleet.py.
 """
 
 from __future__ import annotations
@@ -9,55 +10,23 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import json
 import tempfile
-from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from drivers.clients import TTL_SECONDS
+from drivers.typescript import start_worker
 from measuring import FOLDER
 from peers.holdfast_cluster import Server
-from rounds import (
-    LATE_SECONDS_MAX,
-    Contender,
-    Load,
-    Shape,
-    Window,
-    compare,
-    compute_ratio,
-    start_workers,
-)
+from rounds import Contender, Load, Shape, compare, compute_ratio, start_workers
 
 BUILD: Final = FOLDER.parent / "client" / "typescript" / "dist" / "index.js"
 PYTHON_CLIENTS: Final = {"lock": "holdfast", "once": "holdfast-once", "payment": "holdfast-payment"}
 
 
-@contextlib.asynccontextmanager
-async def start_node_worker(server: Server, call: str, tasks: int) -> AsyncIterator[Load]:
-    """Start a Node.js process that repeats `call` in `tasks` closed loops."""
-    endpoints = ",".join(server.address["endpoints"])
-    arguments = (BUILD, endpoints, str(TTL_SECONDS * 1000), str(tasks), call)
-    pipe = asyncio.subprocess.PIPE
-    process: Any = await asyncio.create_subprocess_exec(
-        "node", FOLDER / "drivers/typescript_worker.mjs", *arguments, stdin=pipe, stdout=pipe
-    )
-
-    async def run_window(seconds: float) -> Window:
-        process.stdin.write(f"{seconds}\n".encode())
-        async with asyncio.timeout(seconds + LATE_SECONDS_MAX):
-            line = await process.stdout.readline()
-        if not line:
-            raise RuntimeError("the Node.js worker failed; see its error above")
-        return Window(**json.loads(line))
-
-    try:
-        await run_window(0)  # waits until it has started
-        yield run_window
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+def start_node_worker(
+    server: Server, call: str, tasks: int
+) -> contextlib.AbstractAsyncContextManager[Load]:
+    return start_worker(BUILD, ",".join(server.address["endpoints"]), call, tasks)
 
 
 async def start_cluster(stack: contextlib.AsyncExitStack, checkout: Path) -> Server:
