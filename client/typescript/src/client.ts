@@ -394,7 +394,9 @@ export class Client {
     return new Lock(hold, (releasing) => {
       this.#unreleasedCount--;
       onRelease?.();
-      void this.#track(() => Promise.allSettled([releasing]));
+      const forget = () => this.#running.delete(releasing);
+      this.#running.add(releasing);
+      releasing.then(forget, forget);
     });
   }
 }

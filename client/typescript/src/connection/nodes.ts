@@ -191,7 +191,8 @@ export class Nodes {
     const headers: http.OutgoingHttpHeaders = { "content-type": "application/json" };
     const token = this.#token();
     if (token !== undefined) headers.authorization = `Bearer ${token}`;
-    return { host, port, auth, method, headers, path: apiPath + path };
+    const options = { host, port, method, headers, path: apiPath + path };
+    return auth ? { ...options, auth } : options;
   }
 
   /** Begin an exchange. `end` is called later, and perhaps more than once. */
@@ -231,7 +232,7 @@ export class Nodes {
         if ((size += chunk.length) <= RESPONSE_BYTES_MAX) chunks.push(chunk);
         else request.destroy(new Error("the response is too large"));
       });
-      response.on("end", () => end(parseResponse(response.statusCode ?? 0, Buffer.concat(chunks))));
+      response.on("end", () => end(parseResponse(response.statusCode ?? 0, chunks)));
     });
     request.end(JSON.stringify(body));
     return exchange;
@@ -253,14 +254,18 @@ function closeIdleSockets(agent: http.Agent | undefined): void {
 }
 
 /** Parse a node's response. Anything else, such as a proxy's error page, leaves the outcome unknown. */
-function parseResponse(status: number, body: Buffer): Ending {
-  const message = `the response with status ${status} is not from Holdfast`;
+function parseResponse(status: number, chunks: Buffer[]): Ending {
+  const body = chunks.length === 1 ? (chunks[0] as Buffer) : Buffer.concat(chunks);
   try {
     const data = JSON.parse(body.toString());
     if (status >= 200 && status < 300 && typeof data === "object" && data) return { data };
     if (data?.type?.startsWith("urn:holdfast:problem:")) return { problem: data };
-    return { error: new Error(message) };
+    return { error: new Error(describeForeignResponse(status)) };
   } catch (cause) {
-    return { error: new Error(message, { cause }) };
+    return { error: new Error(describeForeignResponse(status), { cause }) };
   }
+}
+
+function describeForeignResponse(status: number): string {
+  return `the response with status ${status} is not from Holdfast`;
 }

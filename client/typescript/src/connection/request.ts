@@ -147,6 +147,7 @@ export class Request<T> {
 
   /** Return the first definite response that has arrived, and record the failures before it. */
   #readEndings(): Response<T> | undefined {
+    if (this.#unreadEndings.length === 0) return undefined;
     for (const [exchange, ending] of this.#unreadEndings.splice(0)) {
       const wasOpen = this.#open.delete(exchange);
       if (!wasOpen) continue;
@@ -184,7 +185,9 @@ export class Request<T> {
 
   /** Return whether an exchange without a definite response may have taken effect. */
   #mayHaveActed(): boolean {
-    return this.#mayClosedExchangeHaveActed || [...this.#open].some((each) => each.isSent);
+    if (this.#mayClosedExchangeHaveActed) return true;
+    for (const exchange of this.#open) if (exchange.isSent) return true;
+    return false;
   }
 
   // Deciding whether and when to send again

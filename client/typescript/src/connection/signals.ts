@@ -19,9 +19,10 @@ function notifyListeners(this: AbortSignal): void {
 export function onAbort(signals: Signals, listener: Listener): () => void {
   for (const signal of signals) {
     if (!signal) continue;
-    const listeners = listenersOfSignal.get(signal) ?? new Set();
+    let listeners = listenersOfSignal.get(signal);
+    if (!listeners) listenersOfSignal.set(signal, (listeners = new Set()));
     if (listeners.size === 0) signal.addEventListener("abort", notifyListeners);
-    listenersOfSignal.set(signal, listeners.add(listener));
+    listeners.add(listener);
   }
   return () => {
     for (const signal of signals) {
