@@ -309,7 +309,7 @@ def stray_operations() -> list[Operation]:
     ]
 
 
-def guarded_resolve_operations(last_token: int) -> list[Operation]:
+def conditional_resolve_operations(last_token: int) -> list[Operation]:
     """Return operations of level 11: a `resolve` that expects the wrong outcome, and one that expects the recorded outcome."""
     session, request = "n" * 32, Resolve("guarded", last_token + 1, "no charge", "on-call")
     return [
@@ -347,7 +347,7 @@ def stored_result_operations(last_token: int) -> list[Operation]:
     ]
 
 
-def pending_guard_operations(last_token: int) -> list[Operation]:
+def pending_condition_operations(last_token: int) -> list[Operation]:
     """Return operations of level 12: a key becomes pending, and only the last `resolve` expects that."""
     session, token = "u" * 32, last_token + 1
     request = Resolve("debit", token, "no charge", "on-call")
@@ -452,12 +452,12 @@ def entries(level: int) -> list[bytes]:
     if level >= STRAY_CLIENTS_LEVEL:
         append(stray_operations())
     if level >= GRADUAL_CLEANUP_LEVEL:
-        append(guarded_resolve_operations(machine_after(made).last_token))
+        append(conditional_resolve_operations(machine_after(made).last_token))
         append(cleanup_operations())
     if level >= ORDERED_CLEANUP_LEVEL:
         append([build_set_limits(Limits(), machine_after(made).state.limits_revision)])
         append(stored_result_operations(machine_after(made).last_token))
-        append(pending_guard_operations(machine_after(made).last_token))
+        append(pending_condition_operations(machine_after(made).last_token))
         append(shared_end_operations(machine_after(made).last_token))
     return made
 

@@ -16,7 +16,7 @@ from holdfast.grant import Grant, hold_of
 from holdfast.keys.key_validation import describe_keys, to_key_tuple
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.logs import log
-from holdfast.runtime.mistakes import guard_unawaited_calls
+from holdfast.runtime.mistakes import detect_unawaited_calls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -71,7 +71,7 @@ class SharedGrant(Grant):
     __slots__ = ()
 
 
-@guard_unawaited_calls
+@detect_unawaited_calls
 class AsyncGrant(Grant):
     """A grant of an exclusive lock in the asynchronous API."""
 

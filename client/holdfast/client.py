@@ -55,7 +55,7 @@ from holdfast.runtime.functions import (
 from holdfast.runtime.mistakes import (
     LockDecorator,
     begins_when_called,
-    guard_unawaited_calls,
+    detect_unawaited_calls,
     refuse_plain_with,
 )
 from holdfast.runtime.wrong_syntax import RefusesAwait
@@ -156,7 +156,7 @@ def connect(
     )
 
 
-@guard_unawaited_calls
+@detect_unawaited_calls
 class AsyncClient(ClusterCalls, RefusesAwait):
     """An asynchronous lock client, created by `connect`. Any number of tasks and event loops may share it."""
 
@@ -580,9 +580,11 @@ class AsyncClient(ClusterCalls, RefusesAwait):
             raise driver.errors[0]
         return scheduler.summarize()
 
-    async def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
+    async def _run_after_commit(
+        self, flow: Flow, failure_log: AbstractContextManager[None]
+    ) -> None:
         """Run the last steps of a call after its database transaction ends. Use a temporary client if this one is closed."""
-        with guard:
+        with failure_log:
             if not self._is_closed:
                 await run_flow(flow, self)
                 return

@@ -17,7 +17,7 @@ from holdfast.grant import hold_of
 from holdfast.results.records import Restarted
 from holdfast.runtime.iterators import ResumableIterator
 from holdfast.runtime.logs import log
-from holdfast.runtime.mistakes import AlwaysTrue, guard_unawaited_calls, refuse_plain_with
+from holdfast.runtime.mistakes import AlwaysTrue, detect_unawaited_calls, refuse_plain_with
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -229,7 +229,7 @@ class Campaign(AlwaysTrue):
         __exit__ = None
 
 
-@guard_unawaited_calls
+@detect_unawaited_calls
 class Leadership(AlwaysTrue):
     """The current task's term as leader of an election.
 

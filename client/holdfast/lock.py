@@ -18,7 +18,7 @@ from holdfast.runtime.durations import Duration
 from holdfast.runtime.mistakes import (
     ActsWhenUsed,
     begins_when_called,
-    guard_unawaited_calls,
+    detect_unawaited_calls,
     refuse_plain_with,
 )
 from holdfast.sessions.ownership import is_in_context
@@ -179,7 +179,7 @@ class SharableLock(ActsWhenUsed):
         return f"<{type(self).__name__} keys={len(self._keys)} {state}>"
 
 
-@guard_unawaited_calls
+@detect_unawaited_calls
 class Lock(SharableLock, Generic[G]):
     """A lock for `async with`, created by `AsyncClient.lock`.
 

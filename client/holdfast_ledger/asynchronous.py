@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Self
 
 from holdfast.runtime.forks import ProcessLocal
 from holdfast.runtime.late_threads import call_on_thread
-from holdfast.runtime.mistakes import guard_unawaited_calls
+from holdfast.runtime.mistakes import detect_unawaited_calls
 from holdfast_ledger.database import LOCK_WAIT_MS, Target
 from holdfast_ledger.ledger import PAGE_SIZE, Ledger
 from holdfast_ledger.schema import CAPTURE
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from holdfast_ledger.schema import Books, Payment
 
 
-@guard_unawaited_calls
+@detect_unawaited_calls
 class AsyncLedger:
     """The asyncio version of `Ledger`, used with `async with` and safe to share between tasks.
 

@@ -439,9 +439,9 @@ class Client(BlockingClusterCalls, RefusesAwait):
             return
         thread.call_soon(thread.core.late_writes.report, stale)
 
-    def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
+    def _run_after_commit(self, flow: Flow, failure_log: AbstractContextManager[None]) -> None:
         """Run the last steps of a call after its database transaction ends. Use a temporary client if this one is closed."""
-        with guard:
+        with failure_log:
             if not self._is_closed:
                 run_flow(flow, self)
                 return

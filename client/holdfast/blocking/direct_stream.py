@@ -28,7 +28,7 @@ from websockets.uri import parse_uri
 from holdfast.connection.credentials import build_authorization
 from holdfast.connection.stream.stream_frames import decode_frame
 from holdfast.protocol import stream_wire
-from holdfast.runtime.forks import SocketGuard
+from holdfast.runtime.forks import SocketCutoff
 from holdfast.runtime.logs import log
 from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.signals import is_from_signal_handler
@@ -94,7 +94,7 @@ class DirectStream:
         """A function that closes the socket. It also runs when the stream is dropped, as at the end of its thread."""
         self.close.atexit = False
         try:
-            self._fork_guard = SocketGuard(self._socket.fileno()) if HAS_POSIX else None
+            self._fork_cutoff = SocketCutoff(self._socket.fileno()) if HAS_POSIX else None
             self._upgrade(settings.token)
         except BaseException:
             self.close()

@@ -1,6 +1,6 @@
 """Runs a hook around a method of a class, whatever the order of its base classes.
 
-Overriding a method is not enough to guard it: a base class that comes earlier in the method resolution order may never call
+Overriding a method is not enough to intercept it: a base class that comes earlier in the method resolution order may never call
 `super()`, or may commit a transaction after `super()` has returned.
 """
 

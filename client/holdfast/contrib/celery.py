@@ -162,7 +162,7 @@ def _choose_backoff(requeues: int) -> int:
     )
 
 
-class _GuardedTask(_Task):
+class _LockingTask(_Task):
     """The lock options and the requeueing that `LockedTask` and `OnceTask` share."""
 
     lock: str | Sequence[str] | None = None
@@ -317,7 +317,7 @@ class _LockedCall(LockScope):
             run_flow(keeping.release_lenders(hold_of(self.grant), self), self._keeping_client)
 
 
-class LockedTask(_GuardedTask):
+class LockedTask(_LockingTask):
     """The base of a task that runs under a lock. Its attributes are options of `@app.task(base=LockedTask, ...)`.
 
     Other base classes may come before or after it. The lock is acquired before the body, and is released after the `__call__` of
@@ -442,7 +442,7 @@ class LockedTask(_GuardedTask):
         raise Ignore(str(error)) from error
 
 
-class OnceTask(_GuardedTask):
+class OnceTask(_LockingTask):
     """The base of a task that runs once for each key. Its attributes are options of `@app.task(base=OnceTask, ...)`.
 
     The rules are those of `Client.once`; `lock` names further keys. Other base classes may come before or after this one. Their

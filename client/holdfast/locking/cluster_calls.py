@@ -55,7 +55,7 @@ from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.forks import count_forks
 from holdfast.runtime.iterators import PageReader, ResumableIterator
 from holdfast.runtime.logs import log
-from holdfast.runtime.mistakes import guard_unawaited_calls
+from holdfast.runtime.mistakes import detect_unawaited_calls
 from holdfast.watch import EventSource, Watch
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ HISTORY_PAGE_SIZE: Final = 500
 """The number of history records fetched in one request; well below a megabyte."""
 
 
-@guard_unawaited_calls
+@detect_unawaited_calls
 class ClusterCalls:
     """The inspection and operator methods of `AsyncClient`."""
 

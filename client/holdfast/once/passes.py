@@ -183,7 +183,7 @@ class TaskDriver:
         try:
             if scheduler.every is None:
                 for client in self._links:
-                    await self._guard(client, self._list_keys(client))
+                    await self._await_and_handle_error(client, self._list_keys(client))
             while self._tasks or not scheduler.is_finished:
                 now = self._read_time()
                 for handler, sweep in scheduler.start_reads(now):
@@ -192,7 +192,7 @@ class TaskDriver:
                     before_wait()
                     await self._wait_until(scheduler.find_wake_time(now))
                 elif in_calling_task:
-                    await self._guard(turn.handler.client, self._run_turn(turn))
+                    await self._await_and_handle_error(turn.handler.client, self._run_turn(turn))
                     await asyncio.sleep(0)  # a key that gets no lookup would not suspend
                 else:
                     self._start_task(turn.handler.client, self._run_turn, turn)
@@ -217,7 +217,7 @@ class TaskDriver:
 
     def _start_task(self, client: Any, work: Callable[..., Awaitable[None]], *args: Any) -> None:
         async def run_work() -> None:
-            await self._guard(client, work(*args))
+            await self._await_and_handle_error(client, work(*args))
 
         task = asyncio.create_task(run_work())
         self._tasks.append(task)
@@ -230,7 +230,7 @@ class TaskDriver:
             self.errors.append(error)
             self._scheduler.is_stopped = True
 
-    async def _guard(self, client: Any, work: Awaitable[None]) -> None:
+    async def _await_and_handle_error(self, client: Any, work: Awaitable[None]) -> None:
         """Await `work`. After an error, pause `client`, end its pass, or stop altogether."""
         scheduler = self._scheduler
         try:

@@ -150,7 +150,7 @@ class CommitClient(Protocol):
 
     _settings: Settings
 
-    def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> Any: ...
+    def _run_after_commit(self, flow: Flow, failure_log: AbstractContextManager[None]) -> Any: ...
 
 
 class TransactionOption:

@@ -18,14 +18,14 @@ REASON_BYTES_MAX: Final = 200
 _CONTROLS_TO_SPACES: Final = dict.fromkeys(range(ord(" ")), " ")
 
 
-class _Guarded:
+class _OutcomeBase:
     """The base class of the outcomes. It makes `if outcome` and `outcome == Paid` raise `TypeError`."""
 
     # These are no fields, so that whatever prints, compares or serializes a dataclass leaves them out.
     __slots__ = ("_action", "_handled_error")
 
     def __eq__(self, other: object) -> bool:
-        if isinstance(other, type) and issubclass(other, _Guarded):
+        if isinstance(other, type) and issubclass(other, _OutcomeBase):
             raise TypeError(
                 f"an outcome never equals the class {other.__name__}; write `isinstance(outcome, holdfast.{other.__name__})`"
             )
@@ -45,7 +45,7 @@ class _Guarded:
 
 @final
 @dataclass(frozen=True, slots=True, eq=False)
-class Paid(_Guarded):
+class Paid(_OutcomeBase):
     """The provider has moved the money.
 
     Attributes:
@@ -70,7 +70,7 @@ class Paid(_Guarded):
 
 @final
 @dataclass(frozen=True, slots=True, eq=False)
-class Declined(_Guarded):
+class Declined(_OutcomeBase):
     """The provider has refused the payment. The payment is not resent, but may still become `Paid`, say after authentication.
 
     Attributes:
@@ -89,7 +89,7 @@ class Declined(_Guarded):
 
 @final
 @dataclass(frozen=True, slots=True, eq=False, init=False)
-class Processing(_Guarded):
+class Processing(_OutcomeBase):
     """The provider has accepted the payment, and will decide later. Holdfast does not send the payment again.
 
     Args:
@@ -123,7 +123,7 @@ class Processing(_Guarded):
 
 @final
 @dataclass(frozen=True, slots=True, eq=False)
-class Reversed(_Guarded):
+class Reversed(_OutcomeBase):
     """The money has moved and has been taken back, as when a debit bounces.
 
     Attributes:

@@ -305,7 +305,7 @@ def parse_force_release_request(body: bodies.ForceReleaseBody) -> operations.For
 def parse_resolve_request(
     body: bodies.ResolveClosedKeyBody,
 ) -> operations.Resolve | operations.ResolveIfUnchanged:
-    """Build a validated `Resolve` from a request body, with a guard if the body names a recorded outcome."""
+    """Build a validated `Resolve` from a request body, with a condition if the body names a recorded outcome."""
     request = _parse_resolution(body)
     if body.recorded is None:
         if body.pending is not None:

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
-from holdfast.runtime.logs import GuardedLogger
+from holdfast.runtime.logs import NonRaisingLogger
 
-log: Final = GuardedLogger(__name__)
+log: Final = NonRaisingLogger(__name__)
 
 T = TypeVar("T")
 

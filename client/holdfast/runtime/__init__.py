@@ -1,1 +1,1 @@
-"""Runtime support for the client: clocks, durations, background tasks, threads, event loops, forks, and guards against misuse."""
+"""Runtime support for the client: clocks, durations, background tasks, threads, event loops, forks, and checks for misuse."""

@@ -4,7 +4,7 @@ Invariants:
 * The child starts with new objects and does not touch those of the parent. The two share sockets and the selector: closing a
   connection in the child would remove it from the PARENT's selector as well, and the parent would wait for it in vain. So
   inherited objects are neither closed nor garbage-collected, not even when the child's interpreter ends.
-  The exception is a blocking socket of an application's thread, which is in no selector (see `SocketGuard`).
+  The exception is a blocking socket of an application's thread, which is in no selector (see `SocketCutoff`).
 * A fork made in C runs none of Python's fork hooks. Code therefore calls `count_forks` before it uses per-process state.
 * `count_forks` returns only after every reset has run, whichever thread or signal handler noticed the fork first.
 """
@@ -146,8 +146,8 @@ class ProcessLocal(Generic[T]):
         prevent_garbage_collection(*self._values.values())
 
 
-class SocketGuard:
-    """Cuts every forked child off from a socket that an application's thread uses, for as long as the guard is referenced.
+class SocketCutoff:
+    """Cuts every forked child off from a socket that an application's thread uses, for as long as this object is referenced.
 
     The child of a signal handler may return into the interrupted call. It would repeat the parent's request, or take its response.
     """

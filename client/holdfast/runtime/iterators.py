@@ -64,7 +64,7 @@ class ResumableIterator(AsyncGenerator[T, None]):
         )
         self._ready: deque[T] = deque()
         self._is_reading = False
-        self._guard = _ConnectionGuard()
+        self._disconnector = _Disconnector()
 
     async def __anext__(self) -> T:
         try:
@@ -96,7 +96,7 @@ class ResumableIterator(AsyncGenerator[T, None]):
         self._check_not_reading()
         self._reader = None
         self._ready.clear()
-        await self._guard.disconnect()
+        await self._disconnector.disconnect()
 
     async def asend(self, _: None, /) -> T:  # codespell:ignore
         """Return the next item, as a generator does."""
@@ -108,7 +108,7 @@ class ResumableIterator(AsyncGenerator[T, None]):
         raise error
 
     async def _fill_buffer(self, reader: Reader[T]) -> None:
-        await self._guard.protect(reader)
+        await self._disconnector.protect(reader)
         self._is_reading = True
         try:
             items = await reader.read()
@@ -124,7 +124,7 @@ class ResumableIterator(AsyncGenerator[T, None]):
             raise RuntimeError("another caller is reading this iterator; use one at a time")
 
 
-class _ConnectionGuard:
+class _Disconnector:
     """Disconnects a reader when its iterator is dropped, as after a `break`, or when its event loop ends.
 
     In both cases the loop closes a suspended generator. Unlike `__del__`, it does so on its own thread.
@@ -135,7 +135,7 @@ class _ConnectionGuard:
         self._disconnected = asyncio.Event()
 
     async def protect(self, reader: Reader[object]) -> None:
-        """Guard the connection that `reader` has or is about to open on the running loop."""
+        """Take charge of the connection that `reader` has or is about to open on the running loop."""
         if self._generator is None or self._disconnected.is_set():
             self._disconnected.clear()
             self._generator = self._disconnect_when_closed(reader, self._disconnected)
@@ -146,7 +146,7 @@ class _ConnectionGuard:
         if self._generator is not None:
             await self._generator.aclose()
 
-    @staticmethod  # a reference to the guard would make a cycle, which only the garbage collector frees
+    @staticmethod  # a reference to the disconnector would make a cycle, which only the garbage collector frees
     async def _disconnect_when_closed(
         reader: Reader[object], disconnected: asyncio.Event
     ) -> AsyncGenerator[None, None]:

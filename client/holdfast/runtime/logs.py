@@ -23,10 +23,10 @@ ExceptionInfo: TypeAlias = BaseException | bool | None
 """The exception to log with a line, or True for the one that is being handled."""
 
 CALLER_STACK_LEVEL: Final = 3
-"""The frame to which a record is attributed: the caller of a method of `GuardedLogger`."""
+"""The frame to which a record is attributed: the caller of a method of `NonRaisingLogger`."""
 
 
-class GuardedLogger:
+class NonRaisingLogger:
     """A logger that writes a line to standard error if a filter or handler raises an exception for it.
 
     Each method calls the method of the same name, which an application's test may have replaced with a mock.
@@ -98,4 +98,4 @@ def _write_to_standard_error(text: str) -> None:
         sys.stderr.flush()
 
 
-log: Final = GuardedLogger("holdfast")
+log: Final = NonRaisingLogger("holdfast")

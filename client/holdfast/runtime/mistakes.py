@@ -1,4 +1,4 @@
-"""Guards against a forgotten `await` or `with`, which leaves a truthy object although no lock was acquired.
+"""Checks for a forgotten `await` or `with`, which leaves a truthy object although no lock was acquired.
 
     if hf.acquire_lock(key):    # without `await`: a coroutine, which is true although nothing was requested
     if hf.lock(key):            # a lock that was never entered, which is true as well
@@ -164,7 +164,7 @@ class UnawaitedCall(Coroutine[Any, Any, T]):
         return repr(self._call)
 
 
-class _GuardedMethod(FunctionProxy):
+class _AwaitCheckingMethod(FunctionProxy):
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., object]:
         return self.__wrapped__ if instance is None else MethodType(self, instance)
 
@@ -184,9 +184,9 @@ def begins_when_called(method: F) -> F:
     return cast("F", proxy)
 
 
-def guard_unawaited_calls(cls: C) -> C:
+def detect_unawaited_calls(cls: C) -> C:
     """Decorate a class so that each of its public `async def` methods returns an `UnawaitedCall`."""
     for name, member in list(vars(cls).items()):
         if not name.startswith("_") and inspect.iscoroutinefunction(member):
-            setattr(cls, name, _GuardedMethod(member))
+            setattr(cls, name, _AwaitCheckingMethod(member))
     return cls

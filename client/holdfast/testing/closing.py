@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.blocking import Client
 from holdfast.client import AsyncClient
-from holdfast.runtime.mistakes import guard_unawaited_calls
+from holdfast.runtime.mistakes import detect_unawaited_calls
 from holdfast.runtime.threads import ClientThread
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def _move_clock(link: LinkState) -> None:
     link.clock.run_ahead(SKIP_SECONDS if link.is_cut else TICK_SECONDS)
 
 
-@guard_unawaited_calls
+@detect_unawaited_calls
 class SimulatedAsyncClient(AsyncClient):
     """The client of `Cluster.connect`."""
 

@@ -18,7 +18,7 @@ from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership import peers
 from holdfast_coordinator.raft.membership.directory_gate import DirectoryIdPeerPolicy
 from holdfast_coordinator.raft.membership.limits_agreement import LimitsAgreement
-from holdfast_coordinator.raft.membership.rollback import RollbackGuard
+from holdfast_coordinator.raft.membership.rollback import RollbackDetector
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.scrub import FileOwner, RewritableState, Scrubber
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
@@ -62,7 +62,7 @@ class EngineResources:
         self.snapshots: SnapshotStore | None = None
         self.limits: LimitsAgreement | None = None
         self.kernel: Kernel | None = None
-        self.guard: RollbackGuard | None = None
+        self.rollback_detector: RollbackDetector | None = None
         self.network: PeerNetwork | None = None
         self.compactor: Compactor | None = None
         self.stats: EngineStats | None = None
@@ -82,8 +82,8 @@ class EngineResources:
     @property
     def refused_directories(self) -> dict[str, str]:
         """The members whose data directory is refused, each with the handshake verdict; this node if it is rolled back."""
-        registry, guard, network = self.registry, self.guard, self.network
-        if registry is None or guard is None or network is None:
+        registry, detector, network = self.registry, self.rollback_detector, self.network
+        if registry is None or detector is None or network is None:
             return {}
         unregistered = {
             name
@@ -94,7 +94,7 @@ class EngineResources:
             and registry.pending_replacements.get(name) != directory
         }
         rolled_back = dict.fromkeys(
-            guard.rolled_back_nodes - network.connected_peers, peers.ROLLED_BACK
+            detector.rolled_back_nodes - network.connected_peers, peers.ROLLED_BACK
         )
         return rolled_back | dict.fromkeys(unregistered, peers.DIRECTORY_MISMATCH)
 
@@ -133,7 +133,7 @@ class EngineResources:
                     has_log=has_entries or bool(self.snapshots.snapshot_indices()),
                 )
             self.kernel = self.healthy_kernel = self._create_kernel(host)
-            self.guard = RollbackGuard(
+            self.rollback_detector = RollbackDetector(
                 directory,
                 self.registry,
                 self.journal,
@@ -149,7 +149,14 @@ class EngineResources:
             await self.close()
             raise
         self.file_watch = DetachedFileWatch(directory, self.journal)
-        owners = (directory, self.journal, self.registry, self.guard, self.limits, self.snapshots)
+        owners = (
+            directory,
+            self.journal,
+            self.registry,
+            self.rollback_detector,
+            self.limits,
+            self.snapshots,
+        )
         self._file_owners = [each for each in owners if each is not None]
         if config.compaction is not None:
             self.compactor = Compactor(
@@ -186,9 +193,9 @@ class EngineResources:
         network, self.network = self.network, None
         if network is not None:
             await network.stop()
-        guard, self.guard = self.guard, None
-        if guard is not None and self.healthy_kernel is not None:
-            guard.close()
+        detector, self.rollback_detector = self.rollback_detector, None
+        if detector is not None and self.healthy_kernel is not None:
+            detector.close()
         self._rewrite_damaged_files()
         if self.kernel is not None:
             self.kernel.close()
@@ -299,7 +306,7 @@ class EngineResources:
             new_nonce=new_nonce,
             gate=DirectoryIdPeerPolicy(registry, self._fail, self.limits),
             certificates=certificates,
-            guard=self.guard,
+            rollback_detector=self.rollback_detector,
         )
 
     async def _start_listening(self, network: PeerNetwork) -> None:

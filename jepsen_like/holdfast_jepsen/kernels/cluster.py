@@ -269,7 +269,7 @@ class KernelCluster(RaftDriver[Process]):
     def _deliver(self, link: Link[Process], message: messages.Message) -> bool:
         process, sender = link.receiver, link.sender
         node, peer = process.node, sender.name
-        node.guard.observe_messages(peer, (message,))
+        node.rollback_detector.observe_messages(peer, (message,))
         process.timing.before_receive(peer, message)
         is_due = node.kernel.receive(peer, message)
         process.safety.after_receive(peer, sender.node.directory.id, message)
@@ -321,8 +321,8 @@ class KernelCluster(RaftDriver[Process]):
                 self._report_progress(process, link.receiver)
 
     def _report_progress(self, sender: Process, receiver: Process) -> None:
-        node, index = sender.node, sender.node.guard.stored_commit_index
-        receiver.node.guard.on_progress_report(node.name, index)
+        node, index = sender.node, sender.node.rollback_detector.stored_commit_index
+        receiver.node.rollback_detector.on_progress_report(node.name, index)
         self._check_evidence(
             receiver.node, sender, [Position(node.kernel.term + 1, True, index - 1)]
         )
@@ -355,26 +355,28 @@ class KernelCluster(RaftDriver[Process]):
 
     def _report_connection(self, process: Process, peer: str, *, is_open: bool) -> None:
         if not is_open:
-            process.node.guard.on_peer_disconnected()
+            process.node.rollback_detector.on_peer_disconnected()
         process.timing.before_connection_change(peer, is_open=is_open)
         self.call(process, partial(super()._report_connection, peer=peer, is_open=is_open))
 
     def _connect(self, one: Process, other: Process) -> None:
         """Run the handshake of `raft.transport`. A connection that both sides accept replaces an older one."""
         sides = ((one.node, other.node), (other.node, one.node))
-        runs = [a.guard.build_introduction(b.name, b.directory.id) for b, a in sides]
+        runs = [a.rollback_detector.build_introduction(b.name, b.directory.id) for b, a in sides]
         identities = [b.registry.build_introduction() for _, b in sides]
         verdicts = []
         for (node, peer), run, identity in zip(sides, runs, identities, strict=True):
-            node.guard.check_self(peer.name, run)
-            if node.guard.is_rolled_back:
+            node.rollback_detector.check_self(peer.name, run)
+            if node.rollback_detector.is_rolled_back:
                 raise Violation(f"false accusation: the intact {node.name} fails {run}")
             verdicts.append(node.registry.check_peer(peer.name, identity))
         if any(verdict.code != ACCEPTED for verdict in verdicts):
             return
         for side, (node, peer) in enumerate(sides):
             node.registry.on_peer_accepted(peer.name, identities[side], verdicts[1 - side])
-            if not node.guard.on_peer_accepted(peer.name, peer.directory.id, runs[side]):
+            if not node.rollback_detector.on_peer_accepted(
+                peer.name, peer.directory.id, runs[side]
+            ):
                 raise Violation(f"false accusation: {node.name} rejects {runs[side]}")
         self._open(one, other)
 

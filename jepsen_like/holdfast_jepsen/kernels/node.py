@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NoReturn, cast
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.membership.configuration import Member, build_snapshot_payload
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.membership.rollback import RollbackGuard
+from holdfast_coordinator.raft.membership.rollback import RollbackDetector
 from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, compute_snapshot_info
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
@@ -325,7 +325,7 @@ class Node:
             snapshots=self.snapshots,
             registry=self.registry,
         )
-        self.guard = RollbackGuard(
+        self.rollback_detector = RollbackDetector(
             directory,
             self.registry,
             cast("Journal", self.journal),

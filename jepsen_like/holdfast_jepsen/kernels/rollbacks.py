@@ -59,7 +59,7 @@ def check_evidence(
     shorter than the current one, because a later leader may truncate uncommitted entries.
     """
     peer, directory, stored = subject.name, subject.directory.id, subject.journal.stored_position
-    introduction = witness.guard.build_introduction(peer, directory)
+    introduction = witness.rollback_detector.build_introduction(peer, directory)
     evidence = introduction.evidence
     committed = min(stored.last_index, history.committed.index)
     promised = max(committed, history.acknowledged[directory, stored.term])
@@ -80,7 +80,9 @@ def check_evidence(
 
 def check_evidence_is_written(witness: Node, subject: Node) -> None:
     """Check that `witness` has written its record of `subject`'s progress to a file, so that the record survives a process kill."""
-    evidence = witness.guard.build_introduction(subject.name, subject.directory.id).evidence
+    evidence = witness.rollback_detector.build_introduction(
+        subject.name, subject.directory.id
+    ).evidence
     written = read_evidence(witness.directory.files).get(subject.name)
     if evidence is not None and written != evidence:
         raise Violation(f"missed rollback: {witness.name} has written {written}, not {evidence}")
@@ -92,17 +94,19 @@ def check_copy_is_refused(copy: Storage, original: Node, witness: Node, history:
     This must hold even after its log has caught up and it has restarted. `witness` is the peer that reveals the rollback: it must
     have seen a restart of `original`, or received an acknowledgement from it, after the copy was taken.
     """
-    introduction = witness.guard.build_introduction(original.name, original.directory.id)
+    introduction = witness.rollback_detector.build_introduction(
+        original.name, original.directory.id
+    )
     copy = replace(copy, disk=copy.disk.copy_after_power_cut())
     first = Node(copy, history, original.now, seed=1)
     storage = first.copy_storage(keeps_page_cache=False)
     if original.snapshots.newest == first.snapshots.newest:
         storage.journal = original.journal.copy_after_crash()
     second = Node(storage, history, original.now, seed=2)
-    second.guard.check_self(witness.name, introduction)
+    second.rollback_detector.check_self(witness.name, introduction)
     third = Node(second.copy_storage(keeps_page_cache=False), history, original.now, seed=3)
     for node in (second, third):
-        if not node.guard.is_rolled_back or node.registry.may_vote(_BEYOND_ALL):
+        if not node.rollback_detector.is_rolled_back or node.registry.may_vote(_BEYOND_ALL):
             raise Violation(
                 f"missed rollback: an older copy of {original.name} passes {introduction}"
             )

@@ -140,7 +140,7 @@ class SafetyChecker:
         is_known = log.membership.index or node.storage.is_founder
         if is_known and kernel.latest_membership != log.membership:
             self._fail("membership", f"uses {kernel.latest_membership}, not {log.membership}")
-        if not self._has_stored_committed(node.guard.stored_commit_index):
+        if not self._has_stored_committed(node.rollback_detector.stored_commit_index):
             self._fail("durability", "would report a committed entry that it has not stored")
         if not node.storage.is_founder and node.registry.may_vote(self._find_admission_term()):
             self._fail("admission", "may vote in a term that is not after its admission")

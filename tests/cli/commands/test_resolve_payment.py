@@ -164,7 +164,7 @@ def test_list_does_not_reopen_a_key_whose_result_it_did_not_show(site, tmp_path)
     assert payment.closed is None
 
 
-def test_command_works_below_the_format_level_of_the_guard(new_cluster, at_terminal):
+def test_command_works_below_the_format_level_of_the_condition(new_cluster, at_terminal):
     cluster = new_cluster(nodes=1, settings="format_level_max: 10")
     address = cluster.endpoints
 
@@ -218,7 +218,7 @@ def test_command_works_with_a_node_that_does_not_know_the_field_pending(site, mo
     assert (done.exit_code, payment.closed) == (0, None)
 
 
-def test_command_works_with_a_node_that_does_not_know_the_guard(site, monkeypatch):
+def test_command_works_with_a_node_that_does_not_know_the_condition(site, monkeypatch):
     hf, _, _, resolve = site
     send = holdfast.AsyncClient.resolve
 

@@ -85,12 +85,12 @@ def test_record_names_the_function_that_logged_it(caplog, capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_no_module_of_the_library_logs_without_the_guard():
+def test_no_module_of_the_library_logs_through_a_plain_logger():
     root = Path(holdfast.__file__).parents[1]
-    unguarded = re.compile(r"^log\b.* = logging\.getLogger", re.MULTILINE)
+    plain_logger = re.compile(r"^log\b.* = logging\.getLogger", re.MULTILINE)
 
     modules = [
-        each for each in root.glob("holdfast*/**/*.py") if unguarded.search(each.read_text())
+        each for each in root.glob("holdfast*/**/*.py") if plain_logger.search(each.read_text())
     ]
 
     assert modules == []

@@ -73,7 +73,7 @@ class TestUnawaitedCalls:
         with pytest.raises(TypeError, match="was not awaited"):
             _ = client.acquire_lock("k") == False  # noqa: E712 - the mistake
 
-    async def test_guarded_call_works_wherever_a_coroutine_does(self, client):
+    async def test_checked_call_works_wherever_a_coroutine_does(self, client):
         call = client.acquire_lock("a")
         assert inspect.iscoroutine(call)
         task = asyncio.create_task(call)

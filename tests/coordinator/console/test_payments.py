@@ -121,7 +121,7 @@ async def test_key_that_becomes_pending_while_the_request_travels_needs_a_new_de
 
 
 @pytest.mark.parametrize("level", [10, 11])
-async def test_key_is_resolved_below_the_format_level_of_the_guard(new_cluster, page, level):
+async def test_key_is_resolved_below_the_format_level_of_the_condition(new_cluster, page, level):
     async with new_cluster(nodes=1, settings=f"format_level_max: {level}") as old:
         await until(lambda: f'"format_level": {level}' in old.log("n1"))
         with holdfast.connect_sync(old.url("n1")) as hf:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from holdfast.table.event_log import EventLog
 from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.membership.rollback import RollbackGuard
+from holdfast_coordinator.raft.membership.rollback import RollbackDetector
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.record_store import rocksdb_records
 from holdfast_coordinator.record_store.database import Database, StoreDamaged
@@ -104,8 +104,8 @@ _save_evidence = EvidenceFile.save
             lambda *_: None,
             "lookup misses",
         ),
-        ("rollbacks", RollbackGuard, "check_self", lambda *_: None, "older copy of its disk"),
-        ("rollbacks", RollbackGuard, "observe_messages", lambda *_: None, "but has heard"),
+        ("rollbacks", RollbackDetector, "check_self", lambda *_: None, "older copy of its disk"),
+        ("rollbacks", RollbackDetector, "observe_messages", lambda *_: None, "but has heard"),
         ("rollbacks", Evidence, "find_loss", lambda *_: None, "would accept a node"),
         ("rollbacks", Evidence, "find_loss", lambda *_: "a loss", "is intact, but excludes"),
         ("rollbacks", PeerRegistry, "may_vote", lambda *_: True, "in which it was admitted"),

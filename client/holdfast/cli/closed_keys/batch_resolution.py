@@ -16,8 +16,8 @@ from typing import Final
 
 import holdfast
 from holdfast import wire
+from holdfast.cli.closed_keys.conditional_resolution import resolve_as_seen
 from holdfast.cli.closed_keys.decisions import REOPEN, REOPEN_NEW_KEY, Decision, is_same_result
-from holdfast.cli.closed_keys.guarded_resolution import resolve_as_seen
 from holdfast.cli.closed_keys.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.formatting import describe_state, format_result, is_import_event
 from holdfast.cli.output import Progress

@@ -15,7 +15,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.arguments import INPUT_FILE, SecondsRange
 from holdfast.cli.closed_keys import decisions
 from holdfast.cli.closed_keys.batch_resolution import awaits_booking
-from holdfast.cli.closed_keys.guarded_resolution import resolve_as_seen
+from holdfast.cli.closed_keys.conditional_resolution import resolve_as_seen
 from holdfast.cli.closed_keys.resolve_file import FileRequest, list_risks, resolve_file
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import format_closed_key_reason, format_result

@@ -59,7 +59,7 @@ class DirectConnections:
     def _reset_after_fork(self) -> None:
         """Take the connections away from a forked child, which may return from a signal handler into `execute`.
 
-        redis-py shows no descriptor for a `SocketGuard`, but its `disconnect` closes only the child's copy of a socket.
+        redis-py shows no descriptor for a `SocketCutoff`, but its `disconnect` closes only the child's copy of a socket.
         """
         self._is_inherited = True
         for connection, _ in list(self._idle):

@@ -27,7 +27,7 @@ data of a level that it does not know.
            a `resolve` can expect a recorded outcome (`resolution.py`)
     12     how the holds of a key ended does not depend on when they are cleaned up (`shared_ends.py`, `endings.py`);
            a refusal is stored without its result (`stored_refusals.py`);
-           the guard of a `resolve` also covers whether the key is pending (`resolution.py`)
+           the condition of a `resolve` also covers whether the key is pending (`resolution.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -101,7 +101,7 @@ REFUSED_ACQUIRES_LEVEL: Final = 11
 GRADUAL_CLEANUP_LEVEL: Final = 11
 """The format level from which one entry cleans up a bounded number of ended holds and expired records."""
 
-GUARDED_RESOLVE_LEVEL: Final = 11
+CONDITIONAL_RESOLVE_LEVEL: Final = 11
 """The format level from which a `resolve` can name the recorded outcome that it expects."""
 
 ORDERED_CLEANUP_LEVEL: Final = 12
@@ -110,8 +110,8 @@ ORDERED_CLEANUP_LEVEL: Final = 12
 REFUSAL_RETENTION_LEVEL: Final = 12
 """The format level from which a refusal is stored without its result, which therefore ends with its retention."""
 
-PENDING_GUARD_LEVEL: Final = 12
-"""The format level from which the guard of a `resolve` can say whether the key was pending."""
+PENDING_CONDITION_LEVEL: Final = 12
+"""The format level from which the condition of a `resolve` can say whether the key was pending."""
 
 FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
     operations.OpenSession: {"session ttl_ms owner": 1},
@@ -144,8 +144,8 @@ FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
     operations.ResolveDone: {"key token reason operator result retain_ms": 5},
     operations.ResolveWithNewIdempotencyKey: {"key token reason operator": 8},
     operations.ResolveIfUnchanged: {
-        "request recorded": GUARDED_RESOLVE_LEVEL,
-        "pending": PENDING_GUARD_LEVEL,
+        "request recorded": CONDITIONAL_RESOLVE_LEVEL,
+        "pending": PENDING_CONDITION_LEVEL,
     },
     operations.SetVerification: {"action prefix duration_ms reason operator": 8},
     operations.ImportRecords: {"records floor prefix operator": 8},

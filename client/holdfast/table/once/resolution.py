@@ -51,7 +51,7 @@ def classify_pending(state: Moment, closure: Closure | None) -> PendingState:
     return "yes" if closure.details.check_at_ms > state.cluster_time_ms else "overdue"
 
 
-def decide_guard(
+def decide_condition(
     operation: ResolveIfUnchanged,
     decision: ResolveDecision,
     closure: Closure | None,

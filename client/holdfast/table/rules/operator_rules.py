@@ -19,7 +19,7 @@ from holdfast.table.once.attempts import check_result_capacity
 from holdfast.table.once.resolution import (
     ResolveDecision,
     classify_pending,
-    decide_guard,
+    decide_condition,
     decide_resolution,
 )
 from holdfast.table.operations import (
@@ -36,7 +36,7 @@ from holdfast.table.redis.redis_rules import end_key
 from holdfast.table.rules.lock_rules import close_keys_after_hold, remove_session
 from holdfast.table.rules.refusals import forbidden_prefix_refusal, limit_reached, not_held
 from holdfast.table.rules.validation import (
-    check_guarded_resolve,
+    check_conditional_resolve,
     check_operator_request,
     check_result_and_retention,
 )
@@ -221,7 +221,7 @@ def resolve_if_unchanged(
     state: State, origin: Origin, operation: ResolveIfUnchanged, out: OutcomeList
 ) -> Steps | None:
     """Apply an operator's request, unless its key's outcome or pending state is not the one that the operator saw."""
-    if refusal := check_guarded_resolve(operation):
+    if refusal := check_conditional_resolve(operation):
         out.append((origin, refusal))
         return None
     request = operation.request
@@ -231,7 +231,7 @@ def resolve_if_unchanged(
     last = None if key in state.occupants else state.history.last_hold(key)
     generation = generations.find_generation(state, key)
     pending = classify_pending(state, closure)
-    is_resolved = decide_guard(operation, decision, closure, last, generation, pending)
+    is_resolved = decide_condition(operation, decision, closure, last, generation, pending)
     if is_resolved is not None:
         out.append((origin, Resolved(is_resolved)))
         return None

@@ -162,7 +162,7 @@ def check_operator_request(
     return _check_attribution(operation.reason, operation.operator)
 
 
-def check_guarded_resolve(operation: operations.ResolveIfUnchanged) -> Refused | None:
+def check_conditional_resolve(operation: operations.ResolveIfUnchanged) -> Refused | None:
     """Return a refusal for the first invalid field of a `resolve` that names a recorded outcome, or None."""
     request = operation.request
     refusal = check_operator_request(request)

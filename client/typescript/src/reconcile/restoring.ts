@@ -39,13 +39,13 @@ export function restoreCalls(
     return { call, isComplete };
   };
   /** The digest confirms the defaults of compared arguments and, without `payload`, the list of all names. */
-  const buildGuarded = (given: Arguments, mayBeComplete: boolean, anyDigest = false) => {
+  const buildRefusingAbsent = (given: Arguments, mayBeComplete: boolean, anyDigest = false) => {
     const confirmed = Object.entries(anyDigest ? {} : defaults).filter(
       ([name]) => !payload || payload.includes(name),
     );
     const args = Object.fromEntries([...confirmed, ...listProperties(given)]);
-    const guard = guardAbsent(args, !(mayBeComplete && payload));
-    return build(given, guard.args, () => mayBeComplete && !guard.wasNeeded, anyDigest);
+    const strict = refuseAbsent(args, !(mayBeComplete && payload));
+    return build(given, strict.args, () => mayBeComplete && !strict.wasNeeded, anyDigest);
   };
   if (typeof kept !== "string") {
     if (payload)
@@ -58,21 +58,21 @@ export function restoreCalls(
     );
     const toArguments = (values: unknown[]) =>
       Object.fromEntries(definition.key.paths.map((path, index) => [path, values[index]]));
-    return [texts, numbers].map((values) => buildGuarded(toArguments(values), true));
+    return [texts, numbers].map((values) => buildRefusingAbsent(toArguments(values), true));
   }
   const args = definition.restore(kept);
   // An empty note shows that only payments have attempted the key, and they keep every argument.
   const hasKeptAll = kept.endsWith(KEPT_ALL) || note === "";
   const exact = hasKeptAll
     ? build(args, definition.addDefaults(args), () => true)
-    : buildGuarded(args, keep === true || !payload);
-  return Array.isArray(keep) ? [exact, buildGuarded(args, false, true)] : [exact];
+    : buildRefusingAbsent(args, keep === true || !payload);
+  return Array.isArray(keep) ? [exact, buildRefusingAbsent(args, false, true)] : [exact];
 }
 
 /** Return arguments that throw when an absent one is read. `wasNeeded` remembers that, because the reader may catch the error. */
-function guardAbsent(kept: Arguments, mayList: boolean): { args: Arguments; wasNeeded: boolean } {
+function refuseAbsent(kept: Arguments, mayList: boolean): { args: Arguments; wasNeeded: boolean } {
   const refuse = (subject: string): never => {
-    guard.wasNeeded = true;
+    strict.wasNeeded = true;
     throw new ArgumentUnavailable(
       `${subject} needed, but the attempt may not have kept everything; deliver the message again, or resolve the key`,
     );
@@ -90,6 +90,6 @@ function guardAbsent(kept: Arguments, mayList: boolean): { args: Arguments; wasN
     ),
     ownKeys: () => (mayList ? Reflect.ownKeys(kept) : refuse("the list of all arguments is")),
   });
-  const guard = { args, wasNeeded: false };
-  return guard;
+  const strict = { args, wasNeeded: false };
+  return strict;
 }

@@ -155,7 +155,7 @@ def _is_complete_plain_post(message: RawRequestMessage, body: StreamReader) -> b
 
 
 def _build_route(path: str) -> _FastPathRoute:
-    """Derive a route's decoder and fast-path guard from its request body type."""
+    """Derive a route's decoder, and its test of eligibility for the fast path, from its request body type."""
     definition = CALLS[path]
     unsupported = _list_unsupported_defaults(definition.body, SUPPORTED_FIELDS[path])
     return _FastPathRoute(

@@ -59,7 +59,7 @@ class RunIntroduction(msgspec.Struct, array_like=True, frozen=True):
     has_lost_entries: bool = False
 
 
-class RollbackGuard:
+class RollbackDetector:
     """Component that collects evidence about the peers, and checks this node against theirs.
 
     After construction, a disk error stops the engine through `fail`.

@@ -14,7 +14,7 @@ shorter log cannot get its vote. As the leader, it replicates its log and then t
 The fault may be transient, and may have struck every node. So the scrub keeps verifying the node's own files during the repair. If
 they are intact, or if the journal still begins at the first entry, the node rebuilds its state without a peer.
 
-Damage is not recorded on disk. After a restart the node finds it again, and until then checksums guard every read.
+Damage is not recorded on disk. After a restart the node finds it again, and until then checksums protect every read.
 """
 
 from __future__ import annotations

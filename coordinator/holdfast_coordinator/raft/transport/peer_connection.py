@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from holdfast_coordinator.config.certificates import PeerCertificates
-    from holdfast_coordinator.raft.membership.rollback import RollbackGuard, RunIntroduction
+    from holdfast_coordinator.raft.membership.rollback import RollbackDetector, RunIntroduction
 
 HANDSHAKE_SECONDS = 2.0
 """The timeout for the handshake, which takes a real peer only milliseconds."""
@@ -189,7 +189,7 @@ class ConnectionOwner(Protocol):
     config: TransportConfig
     certificates: PeerCertificates | None
     gate: PeerPolicy
-    guard: RollbackGuard | None
+    rollback_detector: RollbackDetector | None
     receiver: NetworkListener
     stats: TransportStats
     idle_allowance_seconds: float
@@ -246,8 +246,8 @@ class PeerConnection(asyncio.Protocol):
         self._keys = (b"", b"")
         self._has_keys = False
         self._peer_introduction = HandshakeIdentity()
-        self._guard: RollbackGuard | None = None
-        """The rollback guard, if both sides exchange the frames of run_frames.py."""
+        self._rollback_detector: RollbackDetector | None = None
+        """The rollback detector, if both sides exchange the frames of run_frames.py."""
         self._peer_run: RunIntroduction | None = None
         self._frames_at_contest: int | None = None
         """The number of frames received when another process was last refused in favor of this connection."""
@@ -291,8 +291,8 @@ class PeerConnection(asyncio.Protocol):
             self._record_rejection(TLS_HANDSHAKE_ABORTED)
         self.close_reason = self.close_reason or str(exc or "the peer closed the connection")
         self.close()
-        if self.ready and self._guard is not None:
-            self._guard.on_peer_disconnected()
+        if self.ready and self._rollback_detector is not None:
+            self._rollback_detector.on_peer_disconnected()
         self._network.on_closed(self)
         self.closed.set()
         self.needs_replacement.set()
@@ -489,13 +489,13 @@ class PeerConnection(asyncio.Protocol):
             return  # a ping
         if body == REDIAL_BODY:
             return self.needs_replacement.set()
-        guard = self._guard
-        if guard is not None and body[:1] == run_frames.PROGRESS_PREFIX:
-            return guard.on_progress_report(self.peer or "", run_frames.decode_progress(body))
+        detector = self._rollback_detector
+        if detector is not None and body[:1] == run_frames.PROGRESS_PREFIX:
+            return detector.on_progress_report(self.peer or "", run_frames.decode_progress(body))
         kind, items = decode_body(body, network.config.entry_bytes_max)
         if kind == KIND_RAFT:
-            if guard is not None:
-                guard.observe_messages(self.peer or "", items)
+            if detector is not None:
+                detector.observe_messages(self.peer or "", items)
             network.receiver.on_messages(self.peer or "", items)
         else:
             network.receiver.on_payloads(self.peer or "", items)
@@ -508,9 +508,9 @@ class PeerConnection(asyncio.Protocol):
 
     def _on_setup_frame(self, frame: bytes) -> None:
         """Handle a frame during connection setup: a handshake message, or the peer's accept-or-reject decision."""
-        if self._guard is not None and self._peer_run is None:
+        if self._rollback_detector is not None and self._peer_run is None:
             body = verify_frame(self._keys[1], run_frames.INTRODUCTION_SEQUENCE, frame)
-            self._on_run_introduction(self._guard, run_frames.decode_introduction(body))
+            self._on_run_introduction(self._rollback_detector, run_frames.decode_introduction(body))
         elif self._has_keys:
             body = verify_frame(self._keys[1], VERDICT_SEQUENCE, frame)
             self._on_handshake_verdict(decode_handshake_verdict(body))
@@ -575,17 +575,17 @@ class PeerConnection(asyncio.Protocol):
             compute_handshake_hmac(secret, back, *self._hellos),
         )
         self._has_keys = True
-        peer, guard = self.peer or "", self._network.guard
+        peer, detector = self.peer or "", self._network.rollback_detector
         directory = self._peer_introduction.directory.hex()
-        if guard is not None and all(map(run_frames.offers_run_frames, self._hellos)):
-            self._guard = guard
-            body = run_frames.encode_introduction(guard.build_introduction(peer, directory))
+        if detector is not None and all(map(run_frames.offers_run_frames, self._hellos)):
+            self._rollback_detector = detector
+            body = run_frames.encode_introduction(detector.build_introduction(peer, directory))
             self._write(pack_frame(self._keys[0], run_frames.INTRODUCTION_SEQUENCE, body))
-        elif guard is not None and guard.is_rolled_back:
+        elif detector is not None and detector.is_rolled_back:
             # An older version would take any verdict for a fault of its own.
             self._record_rejection(ROLLED_BACK)
             self._half_close()
-        elif guard is not None and guard.is_refused(peer, directory):
+        elif detector is not None and detector.is_refused(peer, directory):
             self._network.gate.on_refused_by_peer(peer, ROLLED_BACK)
             self._send_verdict(HandshakeVerdict(DIRECTORY_MISMATCH))
         else:
@@ -594,11 +594,11 @@ class PeerConnection(asyncio.Protocol):
                 replace(verdict, code=OLDER_VERDICTS.get(verdict.code, verdict.code))
             )
 
-    def _on_run_introduction(self, guard: RollbackGuard, theirs: RunIntroduction) -> None:
+    def _on_run_introduction(self, detector: RollbackDetector, theirs: RunIntroduction) -> None:
         self._peer_run, peer = theirs, self.peer or ""
-        guard.check_self(peer, theirs)
+        detector.check_self(peer, theirs)
         established = self._network.find_connection(peer)
-        if guard.is_rolled_back:
+        if detector.is_rolled_back:
             self._send_verdict(HandshakeVerdict(ROLLED_BACK))
         elif established and established.is_live and established._is_with_another_process(theirs):
             self._refuse_second_process(established)
@@ -644,17 +644,21 @@ class PeerConnection(asyncio.Protocol):
 
     def _on_handshake_verdict(self, verdict: HandshakeVerdict) -> None:
         peer, gate = self.peer or "", self._network.gate
-        guard, directory = self._guard, self._peer_introduction.directory.hex()
+        detector, directory = self._rollback_detector, self._peer_introduction.directory.hex()
         if verdict.code != ACCEPTED:
             self.was_refused = True
             gate.on_refused_by_peer(peer, verdict.code)
-            if guard is not None and verdict.code == ROLLED_BACK:
-                guard.on_peer_rolled_back(peer, directory)
+            if detector is not None and verdict.code == ROLLED_BACK:
+                detector.on_peer_rolled_back(peer, directory)
                 raise ConnectionRejected(ROLLED_BACK)
             raise ConnectionRejected(f"refused by peer: {verdict.code}")
         if not gate.on_peer_accepted(peer, self._peer_introduction, verdict):
             return self.close()
-        if guard and self._peer_run and not guard.on_peer_accepted(peer, directory, self._peer_run):
+        if (
+            detector
+            and self._peer_run
+            and not detector.on_peer_accepted(peer, directory, self._peer_run)
+        ):
             return self.close()
         self.ready = True
         if self._timer is not None:
@@ -681,7 +685,10 @@ class PeerConnection(asyncio.Protocol):
         elif now - advanced_at > timeout:
             return self.reject("incomplete frame")
         self._timer = loop.call_later(PING_SECONDS, self._ping_or_time_out)
-        if self._guard and (index := self._guard.stored_commit_index) != self._reported_index:
+        if (
+            self._rollback_detector
+            and (index := self._rollback_detector.stored_commit_index) != self._reported_index
+        ):
             self._reported_index = index
             self.send_frame(run_frames.encode_progress(index))
         elif now - self._last_sent_at >= PING_SECONDS:

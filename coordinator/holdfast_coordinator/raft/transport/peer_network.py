@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from holdfast_coordinator.config.certificates import PeerCertificates
-    from holdfast_coordinator.raft.membership.rollback import RollbackGuard
+    from holdfast_coordinator.raft.membership.rollback import RollbackDetector
 
 log = logging.getLogger("holdfast_coordinator.raft.transport")
 
@@ -91,13 +91,13 @@ class PeerNetwork:
         new_nonce: Callable[[int], bytes],
         gate: PeerPolicy | None = None,
         certificates: PeerCertificates | None = None,
-        guard: RollbackGuard | None = None,
+        rollback_detector: RollbackDetector | None = None,
     ) -> None:
         """Create the network, which uses TLS on every connection if `certificates` are given."""
         self.config = config
         self.certificates = certificates
         self.gate: PeerPolicy = gate if gate is not None else AcceptAllPeers()
-        self.guard = guard
+        self.rollback_detector = rollback_detector
         self._is_gated = gate is not None
         self.receiver = receiver
         self.idle_allowance_seconds = 0.0
@@ -219,7 +219,7 @@ class PeerNetwork:
 
     def build_hello(self, peer: str) -> bytes:
         """Build a handshake hello for `peer` with a fresh nonce."""
-        marker = b"" if self.guard is None else run_frames.NONCE_MARKER
+        marker = b"" if self.rollback_detector is None else run_frames.NONCE_MARKER
         nonce = marker + self._new_nonce(frames.NONCE_BYTES - len(marker))
         return frames.encode_hello(
             self.config.cluster, self.config.node, peer, nonce, self.gate.build_introduction()

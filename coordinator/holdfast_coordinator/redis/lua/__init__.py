@@ -2,6 +2,6 @@
 
 runtime.py    the Python side: compiling, running, and converting values
 sandbox.lua   the environment of a script, the `redis` library, and the limits on time and memory
-library.lua   the standard library, with guards for the functions that could run long in C
+library.lua   the standard library, with limits for the functions that could run long in C
 cjson.lua     `cjson.encode` and `cjson.decode`
 """

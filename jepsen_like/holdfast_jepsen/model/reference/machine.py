@@ -98,7 +98,7 @@ def required_format_level(op: Operation) -> int:
     """Return the lowest format level (the cluster-wide version of the log format) that supports the operation."""
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
     if isinstance(op, ResolveIfUnchanged):
-        return resolve.GUARD_LEVEL if op.pending is None else resolve.PENDING_GUARD_LEVEL
+        return resolve.CONDITION_LEVEL if op.pending is None else resolve.PENDING_CONDITION_LEVEL
     if isinstance(op, CleanUp):
         return cleanup.LEVEL
     if isinstance(op, ReopenWithSilence):

@@ -20,26 +20,28 @@ if TYPE_CHECKING:
     from holdfast.table.outcomes import TableOutcome
     from holdfast_jepsen.model.reference.table import Table
 
-GUARD_LEVEL = 11
-PENDING_GUARD_LEVEL = 12
+CONDITION_LEVEL = 11
+PENDING_CONDITION_LEVEL = 12
 
 
 def apply_if_unchanged(table: Table, op: ResolveIfUnchanged) -> TableOutcome:
     """Apply an operator's request, unless it is in effect already, or the key is not as the operator saw it."""
     request, closure = op.request, table.closure(op.request.key)
     if _is_in_effect(table, op):
-        table.count(f"guarded {type(request).__name__} repeated")
+        table.count(f"conditional {type(request).__name__} repeated")
         return Resolved(True)
     if op.recorded != ((closure and (closure.result or closure.note)) or ""):
         table.count("resolve refused for another outcome")
         return Resolved(False)
-    if not _fits_pending_guard(table, op, closure):
+    if not _fits_pending_condition(table, op, closure):
         table.count(f"resolve refused for pending={op.pending}")
         return Resolved(False)
     return mark_done(table, request) if isinstance(request, ResolveDone) else reopen(table, request)
 
 
-def _fits_pending_guard(table: Table, op: ResolveIfUnchanged, closure: ModelClosure | None) -> bool:
+def _fits_pending_condition(
+    table: Table, op: ResolveIfUnchanged, closure: ModelClosure | None
+) -> bool:
     if op.pending is None:
         return True
     if closure is None or closure.check_at is None:

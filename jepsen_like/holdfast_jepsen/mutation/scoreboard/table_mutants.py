@@ -58,7 +58,7 @@ TABLE_MUTANTS: Final = (
     _mutant("recovery-takes-pending", "an attempt that is no lookup takes over a pending key",
             (attempts, "may_take_over_in_doubt_key", Edit("attempt.lookup or not closure.is_pending", "True")),
             scenario="attempts"),
-    _mutant("resolve-discards-pending", "a guarded resolve succeeds although its key has become pending",
+    _mutant("resolve-discards-pending", "a conditional resolve succeeds although its key has become pending",
             (resolution, "_has_pending_changed", Edit("seen is None", "seen in (None, 'no')")), scenario="attempts"),
     _mutant("late-lookup-mark", "a delayed lookup mark undoes the body mark",
             (holder_rules, "check_mark_fits", _undo_body_mark), scenario="attempts"),

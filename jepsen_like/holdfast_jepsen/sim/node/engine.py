@@ -249,7 +249,7 @@ class SimulatedEngine(Engine):
 class MessageEngine(SimulatedEngine):
     """An engine that exchanges message objects instead of bytes, so that a fault can aim at single messages.
 
-    It has no rollback guard, whose evidence travels in the product's handshake.
+    It has no rollback detector, whose evidence travels in the product's handshake.
     """
 
     def _create_transport(self, _config: Any, receiver: Any, **_: Any) -> MessageTransport:
@@ -257,5 +257,5 @@ class MessageEngine(SimulatedEngine):
         return MessageTransport(self.server.network, self.server.actor, receiver)
 
     def _list_replacements(self) -> dict[str, Any]:
-        own = {"PeerNetwork": self._create_transport, "RollbackGuard": lambda *_, **__: None}
+        own = {"PeerNetwork": self._create_transport, "RollbackDetector": lambda *_, **__: None}
         return super()._list_replacements() | own

@@ -1,4 +1,4 @@
-"""A simulated engine that also runs the product's peer transport and rollback guard, on simulated byte streams."""
+"""A simulated engine that also runs the product's peer transport and rollback detector, on simulated byte streams."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 from holdfast_coordinator.raft.core.messages import Ack, Append, Message
 from holdfast_jepsen.sim.net.streams import StreamEnd, StreamNetwork
 from holdfast_jepsen.sim.node.engine import SimulatedEngine
-from holdfast_jepsen.sim.node.observed_guard import ObservedGuard
+from holdfast_jepsen.sim.node.observed_rollback_detector import ObservedRollbackDetector
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,8 +22,8 @@ class StreamEngine(SimulatedEngine):
     network_class: ClassVar[type[Network]] = StreamNetwork
 
     def _list_replacements(self) -> dict[str, Any]:
-        guard = partial(ObservedGuard, server=self.server)
-        return super()._list_replacements() | {"RollbackGuard": guard}
+        detector = partial(ObservedRollbackDetector, server=self.server)
+        return super()._list_replacements() | {"RollbackDetector": detector}
 
     def _check_outgoing(self, peer: str, messages: Sequence[Message]) -> None:
         super()._check_outgoing(peer, messages)

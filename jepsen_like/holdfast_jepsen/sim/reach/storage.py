@@ -14,7 +14,7 @@ from holdfast_coordinator.node.diagnostics.divergence import DivergenceCheck
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.node_store import NodeStore
 from holdfast_coordinator.offline import backups
-from holdfast_coordinator.raft.membership.rollback import RollbackGuard
+from holdfast_coordinator.raft.membership.rollback import RollbackDetector
 from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.received_parts import ReceivedParts
@@ -181,15 +181,15 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a history search reads the archive", HistoryArchive, "_read_block"),
     Probe("the history is pruned", Database, "delete_range"),
     Probe("a backup with a store is restored", backups, "_copy_store"),
-    Probe("a handshake exposes a lost run", RollbackGuard, "_exclude_self",
-          before=lambda guard, cause: "a run" in cause),
-    Probe("a handshake exposes a lost term or vote", RollbackGuard, "_exclude_self",
-          before=lambda guard, cause: "term" in cause),
-    Probe("a handshake exposes lost entries", RollbackGuard, "_exclude_self",
-          before=lambda guard, cause: "log entry" in cause),
-    Probe("an excluded node meets another peer", RollbackGuard, "check_self",
-          before=lambda guard, *_: guard.is_rolled_back),
+    Probe("a handshake exposes a lost run", RollbackDetector, "_exclude_self",
+          before=lambda detector, cause: "a run" in cause),
+    Probe("a handshake exposes a lost term or vote", RollbackDetector, "_exclude_self",
+          before=lambda detector, cause: "term" in cause),
+    Probe("a handshake exposes lost entries", RollbackDetector, "_exclude_self",
+          before=lambda detector, cause: "log entry" in cause),
+    Probe("an excluded node meets another peer", RollbackDetector, "check_self",
+          before=lambda detector, *_: detector.is_rolled_back),
     Probe("a restarted node waits for its old connection to fall silent", PeerConnection, "_refuse_second_process"),
-    Probe("a refused node returns with its newest disk", RollbackGuard, "on_peer_accepted",
-          before=lambda guard, peer, directory, _: guard.is_refused(peer, directory)),
+    Probe("a refused node returns with its newest disk", RollbackDetector, "on_peer_accepted",
+          before=lambda detector, peer, directory, _: detector.is_refused(peer, directory)),
 )  # fmt: skip

@@ -76,7 +76,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a lookup mark arrives after the body mark", holder_rules, "check_mark_fits",
           before=lambda hold, operation: hold.stage == "body" and operation.mark == "lookup"),
     Probe("a lookup ends a doubt", holder_rules, "record_reopening"),
-    Probe("a resolve meets an outcome that its operator did not see", operator_rules, "decide_guard",
+    Probe("a resolve meets an outcome that its operator did not see", operator_rules, "decide_condition",
           after=lambda is_resolved, _, decision, *__: is_resolved is False and decision.target is not None),
     Probe("a plain recovery meets a pending key", attempts, "check_closed_key_refusal",
           before=lambda _, closure, terms: closure.is_pending and terms.attempt and not terms.attempt.lookup),

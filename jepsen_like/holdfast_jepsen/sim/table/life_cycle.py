@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.table.formats.levels import (
+    CONDITIONAL_RESOLVE_LEVEL,
     DOUBT_DETAILS_LEVEL,
-    GUARDED_RESOLVE_LEVEL,
     PAYMENTS_LEVEL,
-    PENDING_GUARD_LEVEL,
+    PENDING_CONDITION_LEVEL,
 )
 from holdfast.table.operations import (
     Acquire,
@@ -61,16 +61,22 @@ RECOVERY_SHARE: Final = 0.6
 """The share of the steps on a key in doubt that begin or continue its recovery."""
 PAYMENT_SHARE: Final = 0.35
 """The share of the steps that are those of a payment, from format level 9 on."""
-GUARDED_SHARE: Final = 0.1
+CONDITIONAL_SHARE: Final = 0.1
 """The share of the steps that are a `resolve` with an expected outcome, from format level 11 on."""
-PENDING_GUARDS: Final[tuple[wire.PendingState | None, ...]] = (None, "no", "no", "yes", "overdue")
+PENDING_CONDITIONS: Final[tuple[wire.PendingState | None, ...]] = (
+    None,
+    "no",
+    "no",
+    "yes",
+    "overdue",
+)
 """What such a `resolve` says about the pending state, from format level 12 on. Most keys are not pending."""
 
 
 def draw_next_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation:
     """Draw an operation that fits the state of `key` (free, held, done or blocked), or a late retry of an earlier operation."""
-    if model.level >= GUARDED_RESOLVE_LEVEL and rng.random() < GUARDED_SHARE:
-        return draw_guarded_resolution(rng, model, key)
+    if model.level >= CONDITIONAL_RESOLVE_LEVEL and rng.random() < CONDITIONAL_SHARE:
+        return draw_conditional_resolution(rng, model, key)
     if model.level >= PAYMENTS_LEVEL and rng.random() < PAYMENT_SHARE:
         return draw_payment_step(rng, model, key)
     if rng.random() < RECOVERY_SHARE and (step := _draw_recovery_step(rng, model, key)):
@@ -112,7 +118,7 @@ def draw_payment_step(rng: random.Random, model: ReferenceModel, key: str) -> Op
     return _draw_holder_step(rng, holds[0], key)
 
 
-def draw_guarded_resolution(
+def draw_conditional_resolution(
     rng: random.Random, model: ReferenceModel, key: str
 ) -> ResolveIfUnchanged:
     """Draw a `resolve` that expects the state of `key` or an outdated one. It mostly names the record or the last hold."""
@@ -123,9 +129,9 @@ def draw_guarded_resolution(
     request = renewal if rng.random() < 0.25 else _draw_resolution(rng, key, token)
     outcome = (closure and (closure.result or closure.note)) or ""
     recorded = rng.choice((outcome, outcome, "", rng.choice(VALUES)))
-    if model.level < PENDING_GUARD_LEVEL:
+    if model.level < PENDING_CONDITION_LEVEL:
         return ResolveIfUnchanged(request, recorded)
-    return ResolveIfUnchanged(request, recorded, rng.choice(PENDING_GUARDS))
+    return ResolveIfUnchanged(request, recorded, rng.choice(PENDING_CONDITIONS))
 
 
 def _draw_recovery_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation | None:

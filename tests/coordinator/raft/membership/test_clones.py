@@ -86,7 +86,7 @@ async def test_verdict_of_a_clone_that_arrives_after_the_original_connected_is_n
 ):
     await until(lambda: is_connected(cluster))
     resources = cluster.engines["n1"]._resources
-    resources.guard.on_peer_rolled_back("n2", resources.registry.known["n2"].directory)
+    resources.rollback_detector.on_peer_rolled_back("n2", resources.registry.known["n2"].directory)
     assert cluster.refused("n1") == {}
     assert "nothing to replace" in await cluster.replace("n2")
 

@@ -48,7 +48,7 @@ class Copies(Engines):
         await engine.start()
         if is_older:  # an older version has the same handshake, without the run frames
             assert engine._resources.network is not None
-            engine._resources.network.guard = None
+            engine._resources.network.rollback_detector = None
             engine._resources.network.disconnect_all()
         return engine
 

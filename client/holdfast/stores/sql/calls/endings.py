@@ -36,7 +36,7 @@ from holdfast.stores.sql.schema.tables import records
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
 from holdfast.table.once.attempts import check_mark_fits
-from holdfast.table.once.resolution import classify_pending, decide_guard, decide_resolution
+from holdfast.table.once.resolution import classify_pending, decide_condition, decide_resolution
 from holdfast.table.outcomes import Ended, Previous
 from holdfast.wire import Code
 
@@ -215,7 +215,7 @@ def resolve_closed_key(
     if condition is not None:
         generation = generations.read_generations(connection, [key]).get(key)
         pending = classify_pending(found[key].moment, record) if key in found else "no"
-        is_resolved = decide_guard(condition, decision, record, last, generation, pending)
+        is_resolved = decide_condition(condition, decision, record, last, generation, pending)
         if is_resolved is not None:
             return Resolution(result) if is_resolved else None
     if decision.target is None:

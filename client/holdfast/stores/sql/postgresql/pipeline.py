@@ -137,7 +137,7 @@ class LibpqPipeline:
         self._queue: list[QueuedStatement] = []
         self._late_results: list[PGresult] | None = None
         """What has arrived of a response that `run_unattended` no longer waits for."""
-        self._fork_guard = forks.SocketGuard(self._pgconn.socket)
+        self._fork_cutoff = forks.SocketCutoff(self._pgconn.socket)
 
     def prepare_if_tracked(self) -> None:
         """Allow prepared statements if the pooler tracks them. Call this while connecting, which has a deadline of its own."""

@@ -113,27 +113,27 @@ async function sendIfUnchanged(closed, body, onSend) {
   const change = await findChange();
   if (change) return change;
   onSend?.();
-  const { resolved } = await sendGuarded({ key: closed.key, token: closed.token, ...body }, listGuards(closed));
+  const { resolved } = await sendConditional({ key: closed.key, token: closed.token, ...body }, listConditions(closed));
   if (!resolved) return (await findChange()) || { kind: "changed", why: "it was resolved or acquired just now" };
   if (body.result === undefined || !willBook(closed)) return { kind: "resolved" };
   return hasDecision((await read()).closed, body.result) ? { kind: "resolved", awaitsBooking: true } : { kind: "finished", why: NOT_AWAITING };
 }
 
-// The guards that describe `closed`, the strongest first. `pending` needs format level 12, and `recorded` level 11.
-function listGuards(closed) {
+// The conditions that describe `closed`, the strongest first. `pending` needs format level 12, and `recorded` level 11.
+function listConditions(closed) {
   const recorded = closed.result ?? closed.doubt?.note ?? "";
   if (recorded !== "") return [{ recorded }];
   const pending = PENDING_BY_STATE[getState(closed)] ?? "no";
   return [{ recorded, pending }, { recorded }];
 }
 
-// Send the first guard that the cluster supports. Without any, it compares only the token, and misses a change after the read.
-async function sendGuarded(request, guards) {
-  for (const guard of guards) {
+// Send the first condition that the cluster supports. Without any, it compares only the token, and misses a change after the read.
+async function sendConditional(request, conditions) {
+  for (const condition of conditions) {
     try {
-      return await callApi("locks/resolve", { ...request, ...guard });
+      return await callApi("locks/resolve", { ...request, ...condition });
     } catch (problem) {
-      const isUnsupported = problem instanceof ApiError && (problem.problem.field in guard || problem.message.includes("format level"));
+      const isUnsupported = problem instanceof ApiError && (problem.problem.field in condition || problem.message.includes("format level"));
       if (!isUnsupported) throw problem;
     }
   }

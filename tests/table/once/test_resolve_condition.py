@@ -25,13 +25,13 @@ CASES = {
     "resolve refused for pending=no",
     "resolve refused for pending=yes",
     "resolve refused for pending=overdue",
-    "guarded Resolve repeated",
-    "guarded ResolveDone repeated",
-    "guarded ResolveWithNewIdempotencyKey repeated",
+    "conditional Resolve repeated",
+    "conditional ResolveDone repeated",
+    "conditional ResolveWithNewIdempotencyKey repeated",
 }
 
 
-def test_random_guarded_resolutions_and_their_repeats_match_the_reference_model():
+def test_random_conditional_resolutions_and_their_repeats_match_the_reference_model():
     met = Counter()
     for seed in range(8):
         rng, pair = random.Random(seed), Pair(Limits(ttl_ms_min=100), HIGHEST_LEVEL)  # noqa: S311 -- a reproducible walk
@@ -40,7 +40,7 @@ def test_random_guarded_resolutions_and_their_repeats_match_the_reference_model(
         for _ in range(200):
             key, chance = rng.choice("ab"), rng.random()
             if chance < 0.15:
-                sent.append(step := life_cycle.draw_guarded_resolution(rng, pair.model, key))
+                sent.append(step := life_cycle.draw_conditional_resolution(rng, pair.model, key))
             elif chance < 0.3:
                 step = rng.choice(sent[-4:])
             else:

@@ -1,4 +1,4 @@
-"""The product's rollback guard, which detects a node that runs on an older copy of its disk, with invariant checks added.
+"""The product's rollback detector, which detects a node that runs on an older copy of its disk, with invariant checks added.
 
 In a handshake, each node presents evidence: the start count, term, vote and log indexes that it last saw from the peer. A peer
 whose disk is behind that evidence excludes itself from the cluster. This module checks that:
@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast_coordinator.raft.membership.evidence import EVIDENCE_FILE, read_evidence
-from holdfast_coordinator.raft.membership.rollback import RollbackGuard
+from holdfast_coordinator.raft.membership.rollback import RollbackDetector
 from holdfast_coordinator.raft.storage.run_history import Position, Run, RunHistory
 from holdfast_coordinator.raft.transport.frames import ConnectionRejected
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.witness import Promises
 
 
-class ObservedGuard(RollbackGuard):
+class ObservedRollbackDetector(RollbackDetector):
     """The product's detector of disks restored from an older copy, extended to report its mistakes as invariant violations."""
 
     def __init__(self, *args: Any, server: Server, **options: Any) -> None:
