@@ -276,7 +276,7 @@ async def test_racing_processes_run_the_command_once(job, fork_servers, tmp_path
 async def test_killed_holdfast_or_lost_lock_stops_the_command_and_leaves_doubt(
     job, endpoints, fork_servers, tmp_path, line, fault
 ):
-    # The forwarded SIGUSR1 shows that holdfast has finished starting the command, and has told its watchdog.
+    # The forwarded SIGUSR1 shows that holdfast has finished starting the command, and has told its group stopper.
     script = (
         f"trap 'echo stopped > {line.path}; exit 0' TERM; trap '' USR1; cat {line.never} &"
         f" trap 'echo on > {line.path}' USR1; kill -USR1 $PPID; wait; wait"

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from holdfast.cli.output import print_notice
+from holdfast.cli.run.group_stopper import GroupStopper
 from holdfast.cli.run.process_group import (
     describe_forbidden,
     list_running,
@@ -26,7 +27,6 @@ from holdfast.cli.run.process_group import (
 )
 from holdfast.cli.run.scripts import add_shell_if_needed
 from holdfast.cli.run.terminal import KEYBOARD_SIGNALS, Terminal
-from holdfast.cli.run.watchdog import Watchdog
 from holdfast.cli.run.witness import Witness, is_witness, list_programs
 from holdfast.runtime.signals import signals_to_handle
 from holdfast.sessions.lease import Lease
@@ -125,25 +125,25 @@ async def run_child(
 
     With `inherits_input`, the command gets standard input and all other descriptors that this process has inherited.
     On cancellation, calls `stopping`, sends SIGTERM to the group and SIGKILL after `grace` seconds, then re-raises.
-    If `lease` is about to end, the watchdog stops the group; `stopping` is called then too, and the status is returned.
+    If `lease` is about to end, the group stopper stops the group; `stopping` is called then too, and the status is returned.
     Raises OSError if the command cannot be executed; `started` has not been called then.
     """
-    with Watchdog(lease, grace, stopping) as watchdog, relay.terminal.share():
+    with GroupStopper(lease, grace, stopping) as stopper, relay.terminal.share():
         try:
             with Witness(relay.note_child_signal) as witness:
                 process = _start_process(
-                    command, environment, relay, watchdog, witness, inherits_input
+                    command, environment, relay, stopper, witness, inherits_input
                 )
                 started()
-                status = await _wait_for_leader(process, relay, watchdog, stopping)
+                status = await _wait_for_leader(process, relay, stopper, stopping)
                 relay.terminal.take_back()  # while the witness still sees a Ctrl-C
             # time 0: the terminal closes; time 1: the command reads the end of its input and exits with 0; time 2: SIGHUP arrives.
             if relay.terminal.has_hung_up:
                 relay.record_signal(signal.SIGHUP)
-            stopped_by = await _wait_for_leftovers(relay, watchdog, stopping)
+            stopped_by = await _wait_for_leftovers(relay, stopper, stopping)
         except BaseException:
-            if watchdog.group:
-                watchdog.send_signal(signal.SIGKILL)
+            if stopper.group:
+                stopper.send_signal(signal.SIGKILL)
             raise
         return status or -(stopped_by or 0)
 
@@ -151,30 +151,30 @@ async def run_child(
 async def _wait_for_leader(
     process: subprocess.Popen[bytes],
     relay: SignalRelay,
-    watchdog: Watchdog,
+    stopper: GroupStopper,
     stopping: Callable[[], None],
 ) -> int:
     """Wait for `process` and return its exit status. Meanwhile, forward signals to its process group."""
-    with relay.route_to(functools.partial(_forward_signal, watchdog)):
+    with relay.route_to(functools.partial(_forward_signal, stopper)):
         # Waiting in a thread is the only method that works on every platform and event loop.
         ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
         try:
             return await asyncio.shield(ended)
         except asyncio.CancelledError:
             stopping()
-            await _terminate_group(watchdog, ended)
+            await _terminate_group(stopper, ended)
             await ended
             raise
 
 
 async def _wait_for_leftovers(
-    relay: SignalRelay, watchdog: Watchdog, stopping: Callable[[], None]
+    relay: SignalRelay, stopper: GroupStopper, stopping: Callable[[], None]
 ) -> signal.Signals | None:
     """Wait for the processes left in the group after its leader exits. If a stop signal arrives, kill them and return that signal.
 
     Ctrl-C is not merely forwarded, because the background processes of a script ignore it.
     """
-    loop, group, grace = asyncio.get_running_loop(), watchdog.group, watchdog.grace
+    loop, group, grace = asyncio.get_running_loop(), stopper.group, stopper.grace
     stop: asyncio.Future[signal.Signals] = loop.create_future()
 
     def handle_signal(number: signal.Signals) -> None:
@@ -182,7 +182,7 @@ async def _wait_for_leftovers(
         if number in STOP_SIGNALS and number != signal.SIGHUP and not stop.done():
             stop.set_result(number)
         else:
-            _forward_signal(watchdog, number)
+            _forward_signal(stopper, number)
 
     def note_child_signal(number: signal.Signals) -> None:
         relay.terminal.note_child_signal(number)
@@ -209,12 +209,12 @@ async def _wait_for_leftovers(
             notice_timer.cancel()
             if not ended.done():
                 print_notice(f"stopping the leftover processes; SIGKILL follows in {grace:g} s")
-                await _terminate_group(watchdog, ended)
+                await _terminate_group(stopper, ended)
             await asyncio.shield(ended)
         except asyncio.CancelledError:
             notice_timer.cancel()
             stopping()
-            await _terminate_group(watchdog, ended)
+            await _terminate_group(stopper, ended)
             raise
         finally:
             ended.cancel()
@@ -233,27 +233,27 @@ def _print_leftover_notice(group: int) -> None:
     )
 
 
-def _forward_signal(watchdog: Watchdog, number: signal.Signals) -> None:
-    watchdog.send_signal(number)
+def _forward_signal(stopper: GroupStopper, number: signal.Signals) -> None:
+    stopper.send_signal(number)
     if number in STOP_SIGNALS:
-        signal_group(watchdog.group, signal.SIGCONT)  # a suspended process must resume to handle it
+        signal_group(stopper.group, signal.SIGCONT)  # a suspended process must resume to handle it
 
 
 def _start_process(
     command: Sequence[str],
     environment: Mapping[str, str],
     relay: SignalRelay,
-    watchdog: Watchdog,
+    stopper: GroupStopper,
     witness: Witness,
     inherits_input: bool,
 ) -> subprocess.Popen[bytes]:
-    """Start the child process. The watchdog, the witness and the terminal are ready before its program begins."""
+    """Start the child process. The group stopper, the witness and the terminal are ready before its program begins."""
 
     def prepare_child() -> None:
         relay.prepare_child()
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # a helper may have been killed
         witness.join(os.getpgrp())
-        watchdog.prepare_child()
+        stopper.prepare_child()
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         relay.terminal.prepare_child()
 
@@ -266,14 +266,14 @@ def _start_process(
         # Python, SQLite and libpq open their descriptors as close-on-exec, so only inherited ones remain.
         close_fds=not inherits_input,
     )
-    watchdog.register_process_group(process.pid)
+    stopper.register_process_group(process.pid)
     relay.terminal.register_process_group(process.pid)
     return process
 
 
-async def _terminate_group(watchdog: Watchdog, ended: asyncio.Future[Any]) -> None:
+async def _terminate_group(stopper: GroupStopper, ended: asyncio.Future[Any]) -> None:
     """Send SIGTERM to the watched group, and SIGKILL as soon as `ended` is done or the grace period has passed."""
-    _forward_signal(watchdog, signal.SIGTERM)
-    await asyncio.wait([ended], timeout=watchdog.grace)
+    _forward_signal(stopper, signal.SIGTERM)
+    await asyncio.wait([ended], timeout=stopper.grace)
     # Kill the group even if the child has exited: its descendants have lost the lock too.
-    watchdog.send_signal(signal.SIGKILL)
+    stopper.send_signal(signal.SIGKILL)

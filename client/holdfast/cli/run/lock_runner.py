@@ -31,7 +31,7 @@ from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run.child import SignalRelay, run_child
 from holdfast.cli.run.environment import read_caller_environment
-from holdfast.cli.run.watchdog import RENEWAL_POLL_SECONDS
+from holdfast.cli.run.group_stopper import RENEWAL_POLL_SECONDS
 from holdfast.grant import hold_of
 from holdfast.options import LockKeywords
 from holdfast.results.refusals import describe_doubt

@@ -75,7 +75,7 @@ async def start_holdfast(*words: str) -> AsyncIterator[asyncio.subprocess.Proces
 
 
 async def wait_until_watched(command: asyncio.subprocess.Process, line) -> None:
-    """Wait until `command` forwards a signal, which shows that it has told its watchdog of the program."""
+    """Wait until `command` forwards a signal, which shows that it has told its group stopper of the program."""
     command.send_signal(signal.SIGUSR2)
     assert await line.said() == "usr2"
 
@@ -154,7 +154,7 @@ async def test_program_of_a_killed_or_suspended_command_dies_with_the_lease(sqli
 async def test_stopped_run_is_lost_although_renewals_resume_and_the_program_exits_0(
     cluster, line, words
 ):
-    key = f"watchdog/{words[0]}"
+    key = f"stopper/{words[0]}"
 
     async def read_remaining() -> float:
         return max((each.remaining for each in (await client.read_lock(key)).holders), default=9)
@@ -228,4 +228,4 @@ def test_nested_semaphore_inherits_the_idempotency_key_but_no_fence(cluster, mon
     monkeypatch.setenv("HOLDFAST_FENCE", "99")
     monkeypatch.setenv("HOLDFAST_IDEMPOTENCY_KEY", "outer")
     script = 'test "${HOLDFAST_FENCE-unset} $HOLDFAST_IDEMPOTENCY_KEY" = "unset outer"'
-    assert run("lock", "--holders=2", "watchdog/nested", "sh", "-c", script).exit_code == 0
+    assert run("lock", "--holders=2", "stopper/nested", "sh", "-c", script).exit_code == 0

@@ -85,7 +85,7 @@ It wakes four times a second, because the timeout of `select` does not count a s
 """
 
 
-class Watchdog:
+class GroupStopper:
     """A helper process that stops the child's group when `lease` is about to end, or when this process dies.
 
     Use it as a context manager around the child's lifetime. `grace` is the longest time between SIGTERM and SIGKILL, in seconds.
