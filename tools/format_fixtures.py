@@ -505,7 +505,7 @@ def peer_frames(level: int) -> dict[str, str]:
     ]
     if level >= MEMBERSHIP_CHANGES_LEVEL:
         member = Member(
-            "n4", ("10.0.0.4", 7701), "http://10.0.0.4:7601", directory="0f" * 16, admission=12
+            "n4", ("10.0.0.4", 7701), "http://10.0.0.4:7601", directory="0f" * 16, admit_index=12
         )
         said += [
             messages.MembershipNotice(Configuration(21, (Member("n1"), member), epoch=1)),

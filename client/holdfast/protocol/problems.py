@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 RETRY_AFTER_MS: Final = {
     # About half an election at the default timing: the next attempt usually finds the new leader.
     Code.NO_LEADER: 300,
-    # For refusals by the HTTP layer. A node's admission control supplies its own delay.
+    # For refusals by the HTTP layer. A node's load shedding supplies its own delay.
     Code.OVERLOADED: 100,
 }
 

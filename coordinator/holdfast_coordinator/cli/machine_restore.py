@@ -39,7 +39,7 @@ from holdfast_coordinator.cli.commands.restore import PERIOD_NOTICE, open_backup
 from holdfast_coordinator.cli.progress import ByteProgress
 from holdfast_coordinator.offline import backups
 from holdfast_coordinator.offline.backups import BackupError, Origin
-from holdfast_coordinator.offline.bootstrap_check import is_awaiting_admission
+from holdfast_coordinator.offline.bootstrap_check import is_waiting_to_be_admitted
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.storage import datadir, seeding, verification
 from holdfast_coordinator.raft.storage.disk import OsDisk
@@ -125,7 +125,7 @@ def _has_data(directory: Path) -> bool:
     """Return whether a data directory has cluster data, which a restore must not overwrite."""
     if not directory.exists():
         return False
-    if is_awaiting_admission(directory):
+    if is_waiting_to_be_admitted(directory):
         journal = verification.read_verified_journal(directory)
         return any(index >= seeding.START_INDEX_MIN for _, index, _ in journal.entries)
     return any(each.name not in seeding.IGNORED_FILE_NAMES for each in directory.iterdir())

@@ -7,7 +7,7 @@
     5  wait until it has caught up; it votes from the next term on
 
 A failed precondition stops the procedure between steps. No progress is stored: a second run resumes from the cluster's
-state. `raft/membership/peers.py` explains why the admission is safe.
+state. `raft/membership/peers.py` explains why it is safe to admit the new directory.
 """
 
 from __future__ import annotations
@@ -376,7 +376,7 @@ class HttpReplacementApi(PollTimer):
     async def admit_replacement(self, by: Sequence[str], node: str) -> str | None:
         """Admit `node` to the cluster through one of the nodes `by`; return the error message, or None on success.
 
-        A repeated admission is refused. So if an earlier request may have succeeded, a later refusal is an unknown outcome.
+        A repeated request to admit a directory is refused. So if an earlier request may have succeeded, a later refusal is an unknown outcome.
         """
         request = AdminRequest("POST", "/cluster/replace-node", {"node": node}, is_idempotent=True)
         try:

@@ -139,7 +139,7 @@ class OperationForwarder:
     def submit_internal_operation(
         self, operation: Operation
     ) -> asyncio.Future[TableOutcome | Unknown]:
-        """Submit an internal operation, which bypasses admission control and waits indefinitely for a leader.
+        """Submit an internal operation, which bypasses load shedding and waits indefinitely for a leader.
 
         Internal operations are still bounded, because each submission causes at most two.
         """

@@ -5,7 +5,7 @@ The path is: caller -> `submit` -> forwarding -> leader's batcher -> log -> ever
 A node answers a caller only after applying the operation to its own lock table, never from a peer's message. Only `apply` changes
 the table, and everything runs on one event loop.
 
-The parts are `admission` and `throttle` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher`
+The parts are `load_shedding` and `throttle` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher`
 and `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `diagnostics`,
 `leader_loss`, `members`, `peer_levels`, `snapshot_turns` and `node_store` (records on disk). None depends on HTTP or pysyncobj.
 """
@@ -38,7 +38,6 @@ from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession
 from holdfast.table.outcomes import Detached, Passed, Refused, TableOutcome
 from holdfast_coordinator.node import peer_levels
-from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableReplica
 from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, LogEntryBatcher, zero_wall_clock
 from holdfast_coordinator.node.cleanup_driver import CleanupDriver
@@ -49,6 +48,7 @@ from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHeal
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
 from holdfast_coordinator.node.founding import encode_founding_entry
 from holdfast_coordinator.node.leader_loss import LeaderLoss
+from holdfast_coordinator.node.load_shedding import LoadShedder
 from holdfast_coordinator.node.members import MembershipView
 from holdfast_coordinator.node.node_store import CHANGES_BEFORE_SNAPSHOT, NodeStore
 from holdfast_coordinator.node.orphans import OrphanCleaner
@@ -175,7 +175,7 @@ class Node:
         self._levels = peer_levels.FormatLevelTracker(name, members, levels, __version__)
         self._members = MembershipView(name, members, addresses, self._levels)
         self._submissions = SubmissionTracker()
-        self._admission = AdmissionController()
+        self._shedder = LoadShedder()
         self._throttle = Throttle(name, clock_ns, self._admit_delayed)
         self._reported: dict[str, peer_levels.NodeCondition] = {}
         self._divergence = DivergenceCheck()
@@ -271,14 +271,14 @@ class Node:
     def is_full(self) -> bool:
         """Whether the node is at capacity, and refuses acquires except from tenants below their share."""
         pending = self._submissions
-        return not self._admission.has_capacity(pending.in_flight, len(pending.waiting))
+        return not self._shedder.has_capacity(pending.in_flight, len(pending.waiting))
 
     def overload_retry_after_ms(self, tenant: str = "") -> int | None:
         """Return a retry delay in milliseconds if the tenant's acquire would be refused for overload, or None."""
-        pending, admission = self._submissions, self._admission
-        if admission.has_capacity(pending.in_flight, len(pending.waiting), tenant):
+        pending, shedder = self._submissions, self._shedder
+        if shedder.has_capacity(pending.in_flight, len(pending.waiting), tenant):
             return None
-        return admission.retry_after_ms(self._clock_ns(), tenant)
+        return shedder.retry_after_ms(self._clock_ns(), tenant)
 
     def submit_all(self, submissions: Sequence[Submission], tenant: str = "") -> None:
         """Submit a batch of one tenant's operations, delivering each outcome through its submission."""
@@ -766,7 +766,7 @@ class Node:
             return NO_LEADER
         if required_level(operation) > self._table.level:
             return self._refuse_until_upgraded(operation)
-        pending, admission, throttle = self._submissions, self._admission, self._throttle
+        pending, shedder, throttle = self._submissions, self._shedder, self._throttle
         in_flight, waiting = pending.in_flight, len(pending.waiting)
         if throttle.is_active and self._is_paused:
             return paused_node_refusal(self.name)
@@ -775,10 +775,10 @@ class Node:
                 throttle.counts["refused"] += 1
                 return throttle.refusal
             in_flight += len(throttle.delayed)
-        if admission.try_admit(operation, in_flight=in_flight, waiting=waiting, tenant=tenant):
+        if shedder.try_admit(operation, in_flight=in_flight, waiting=waiting, tenant=tenant):
             return None
         wait_ms = operation.wait_ms if isinstance(operation, Acquire) else 0
-        return overload_refusal(admission.retry_after_ms(self._clock_ns(), tenant, wait_ms))
+        return overload_refusal(shedder.retry_after_ms(self._clock_ns(), tenant, wait_ms))
 
     def _is_new_work(self, operation: Operation) -> bool:
         return is_new_work(operation, self._table.machine_in_any_state)
@@ -847,7 +847,7 @@ class Node:
         engine = self.engine
         self._lag.record_sample(now_ns, has_leader=self.leader is not None)
         pending = self._submissions
-        self._admission.record_sample(
+        self._shedder.record_sample(
             now_ns, applied=pending.applied_count, oldest_ns=pending.oldest_admitted_ns
         )
         self._update_throttle()

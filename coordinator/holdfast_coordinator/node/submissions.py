@@ -101,7 +101,7 @@ class SubmissionTracker:
 
     @property
     def oldest_admitted_ns(self) -> int | None:
-        """The admission time of the oldest forwarded but unapplied operation, or None."""
+        """The submission time of the oldest forwarded but unapplied operation, or None."""
         oldest = next(iter(self.outstanding.values()), None)
         return None if oldest is None else oldest.admitted_ns
 

@@ -150,7 +150,7 @@ class Throttle:
         self.refusal: Overloaded | None = None
         """The refusal to return for new work, or None while new work is accepted."""
         self.delayed: deque[Submission] = deque()
-        """The submissions being delayed. Admission control bounds their number by counting them as in flight."""
+        """The submissions being delayed. Load shedding bounds their number by counting them as in flight."""
         self.counts: Counter[str] = Counter(delayed=0, refused=0)
         self._name = name
         self._clock_ns = clock_ns

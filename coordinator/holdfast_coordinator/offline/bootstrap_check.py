@@ -19,20 +19,20 @@ def is_new_cluster(config: ClusterConfig) -> bool:
 
 
 def find_missing_bootstrap_error(config: ClusterConfig) -> str | None:
-    """Return an error message if nodes would await admission but no cluster exists to admit them, or None."""
+    """Return an error message if nodes would wait to be admitted, but no cluster exists to admit them, or None."""
     directories = [node.data_dir for node in config.nodes]
     if config.incarnation > 0:
         unrestored = [each for each in directories if _is_new_or_waiting(each)]
         if any(is_bootstrapped(each) and each not in unrestored for each in directories):
             return None
         return _format_restore_advice(config, *unrestored) if unrestored else None
-    waiting = [each for each in directories if is_awaiting_admission(each)]
+    waiting = [each for each in directories if is_waiting_to_be_admitted(each)]
     if not waiting or any(is_bootstrapped(each) and each not in waiting for each in directories):
         return None
     return f"no node here belongs to a cluster. {format_bootstrap_advice(*waiting)}"
 
 
-def is_awaiting_admission(directory: Path) -> bool:
+def is_waiting_to_be_admitted(directory: Path) -> bool:
     """Return whether a data directory was created without `--bootstrap` and has not joined a cluster."""
     try:
         line = (directory / PEERS_FILE_NAME).read_bytes().rpartition(b" ")[0]
@@ -52,14 +52,14 @@ def format_bootstrap_advice(*directories: Path) -> str:
 
 
 def explain_ignored_bootstrap(config: ClusterConfig, node: str) -> str | None:
-    """Return why a node must wait for admission although it was started with `--bootstrap`, or None.
+    """Return why a node must wait to be admitted although it was started with `--bootstrap`, or None.
 
     Only a restore creates a cluster of a later incarnation. One created by the flag would reissue fencing tokens, and could run
     beside the restored cluster.
     """
     directory = config.node(node).data_dir
     if config.incarnation == 0:
-        return format_bootstrap_advice(directory) if is_awaiting_admission(directory) else None
+        return format_bootstrap_advice(directory) if is_waiting_to_be_admitted(directory) else None
     if not _is_new_or_waiting(directory):
         return None
     return (
@@ -69,7 +69,7 @@ def explain_ignored_bootstrap(config: ClusterConfig, node: str) -> str | None:
 
 
 def _is_new_or_waiting(directory: Path) -> bool:
-    return not (directory / PEERS_FILE_NAME).exists() or is_awaiting_admission(directory)
+    return not (directory / PEERS_FILE_NAME).exists() or is_waiting_to_be_admitted(directory)
 
 
 def _format_restore_advice(config: ClusterConfig, *directories: Path) -> str:

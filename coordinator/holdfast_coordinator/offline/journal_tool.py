@@ -62,7 +62,7 @@ def _describe_entry(entry: tuple[bytes, int, int]) -> dict[str, Any]:
         return described | {"type": "leader began"}
     if command[:1] == messages.ENTRY_ADMIT:
         try:
-            node, directory = messages.decode_directory_admission_entry(command)
+            node, directory = messages.decode_admit_entry(command)
         except messages.MessageError:
             return described | {"type": "unknown"}
         return described | {"type": "node replaced", "node": node, "directory": directory}

@@ -1,7 +1,7 @@
 """Operator commands: leadership transfer, membership changes, disk replacement and backups.
 
 Any node accepts a command, forwards it to the leader if necessary, and waits until the result shows in its own state. A result that
-does not show in time is reported as unknown, never as a refusal. A repeated membership change or admission has no second effect.
+does not show in time is reported as unknown, never as a refusal. A repeated request to change the members or to admit a directory has no second effect.
 The leader's rules are in `core.leadership_transfer` and in the `membership` package.
 """
 
@@ -101,7 +101,7 @@ class AdminCommands:
         return await self._wait_until(has_transfer_ended, seconds) and not kernel.is_leader
 
     async def replace_node(self, name: str) -> None:
-        """Admit the new data directory of node `name`, and wait until the admission is committed."""
+        """Admit the new data directory of node `name`, and wait until the admit entry is committed."""
         is_rolled_back = self._resources.refused_directories.get(name) == ROLLED_BACK
         if is_rolled_back and (name == self._node or self._leader is not None):
             raise AdminRefused("conflict", explain_refusal(name, ROLLED_BACK))
@@ -121,7 +121,7 @@ class AdminCommands:
                 f"start {name} with its new directory first, then retry",
             )
         with self._stop_engine_on_failure():
-            is_proposed = kernel.propose_directory_admission(name, directory)
+            is_proposed = kernel.propose_new_directory(name, directory)
         if not is_proposed:
             if kernel.is_leader:
                 raise AdminRefused("conflict", "a membership change is in progress; retry shortly")

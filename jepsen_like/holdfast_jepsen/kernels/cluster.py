@@ -410,7 +410,7 @@ class KernelCluster(RaftDriver[Process]):
         if leader is None or leader.node.now > self.now:
             return
         if leader.node.registry.refused.get(name) == directory:
-            self.call(leader, lambda each: each.kernel.propose_directory_admission(name, directory))
+            self.call(leader, lambda each: each.kernel.propose_new_directory(name, directory))
 
     def _create_storage(self, name: str, *, is_founder: bool) -> Storage:
         config = KernelConfig(

@@ -65,7 +65,7 @@ class Prefix:
         before: The log without the last entry, or None for the entry that every log starts with.
         state: A checksum of the application's entries, which equals the test application's state after it has applied them.
         membership: The latest membership in the log.
-        admissions: For each node whose disk was replaced, the index of the latest entry that readmits it, and its new directory id.
+        admitted: For each node whose disk was replaced, the index of the latest entry that readmits it, and its new directory id.
     """
 
     index: int
@@ -74,20 +74,20 @@ class Prefix:
     before: Prefix | None
     state: int
     membership: Configuration
-    admissions: Mapping[str, tuple[int, str]]
+    admitted: Mapping[str, tuple[int, str]]
 
     def extend(self, command: bytes, term: int) -> Prefix:
         """Return this log with one more entry."""
         index, state = self.index + 1, self.state
-        membership, admissions = self.membership, self.admissions
+        membership, admitted = self.membership, self.admitted
         if command[:1] == messages.ENTRY_APPLICATION:
             state = zlib.crc32(command[1:], state)
         elif command[:1] == messages.ENTRY_MEMBERS:
             membership = messages.decode_members_entry(index, command)
         elif command[:1] == messages.ENTRY_ADMIT:
-            name, directory = messages.decode_directory_admission_entry(command)
-            admissions = {**admissions, name: (index, directory)}
-        return Prefix(index, term, command, self, state, membership, admissions)
+            name, directory = messages.decode_admit_entry(command)
+            admitted = {**admitted, name: (index, directory)}
+        return Prefix(index, term, command, self, state, membership, admitted)
 
     def up_to(self, index: int) -> Prefix:
         """Return this log without the entries after `index`."""

@@ -448,14 +448,12 @@ class KernelMachine(RuleBasedStateMachine):
         liveness.converge(cluster)
         if len(cluster.members) < 3:
             return  # the others are no quorum
-        admissions = cluster.history.committed.admissions
+        admitted = cluster.history.committed.admitted
         cluster.propose(1)
         cluster.run_for(pause / 100)
         cluster.lose_disk(self._find(who))
         self._strike_when(
-            lambda each: (
-                each.kernel.is_leader and each.node.journal.log.admissions is not admissions
-            ),
+            lambda each: each.kernel.is_leader and each.node.journal.log.admitted is not admitted,
             2.0,
             strike,
             1.0,

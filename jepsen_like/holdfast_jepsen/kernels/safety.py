@@ -142,8 +142,8 @@ class SafetyChecker:
             self._fail("membership", f"uses {kernel.latest_membership}, not {log.membership}")
         if not self._has_stored_committed(node.rollback_detector.stored_commit_index):
             self._fail("durability", "would report a committed entry that it has not stored")
-        if not node.storage.is_founder and node.registry.may_vote(self._find_admission_term()):
-            self._fail("admission", "may vote in a term that is not after its admission")
+        if not node.storage.is_founder and node.registry.may_vote(self._find_admit_term()):
+            self._fail("admit entry", "may vote in a term that is not after its admit entry")
         if self._is_leader and log.index > self._commit_index:
             copies = {**kernel.match_index, node.name: node.journal.durable_index}
             holders = [name for name, index in copies.items() if index == log.index]
@@ -202,14 +202,16 @@ class SafetyChecker:
         elif choice != candidate:
             self._fail("election restriction", f"voted for {choice}, whose log may be stale")
         if not node.storage.is_founder:
-            if term <= self._find_admission_term():
-                self._fail("admission", f"voted in term {term}, which is not after its admission")
+            if term <= self._find_admit_term():
+                self._fail(
+                    "admit entry", f"voted in term {term}, which is not after its admit entry"
+                )
             history.situations[Situation.VOTE_OF_ADMITTED_DIRECTORY] += 1
 
-    def _find_admission_term(self) -> int:
+    def _find_admit_term(self) -> int:
         """Return the term in which the entry admitting this node's data directory was committed, or else the next term."""
         node, history = self._node, self._history
-        index, directory = history.committed.admissions.get(node.name, (0, ""))
+        index, directory = history.committed.admitted.get(node.name, (0, ""))
         is_admitted = directory == node.directory.id
         return history.commit_terms[index] if is_admitted else node.kernel.term + 1
 
@@ -276,11 +278,11 @@ class SafetyChecker:
 
     def _find_holders(self, index: int) -> set[str]:
         """Return the nodes that have synced this leader's log up to `index`, ignoring acknowledgements from replaced disks."""
-        node, admissions = self._node, self._log.admissions
+        node = self._node
         is_stored = node.journal.stored_log.contains(node.journal.log.up_to(index))
         holders = {node.name} if is_stored else set()
         for (peer, directory), acknowledged in self._acknowledged.items():
-            admitted_at, admitted = admissions.get(peer, (0, directory))
+            admitted_at, admitted = self._log.admitted.get(peer, (0, directory))
             if admitted == directory and acknowledged >= max(index, admitted_at):
                 holders.add(peer)
         return holders
@@ -303,14 +305,14 @@ class SafetyChecker:
         if log.membership is not before.membership:
             committed = log.up_to(self._commit_index)
             is_settled = committed.membership is before.membership
-            if not is_settled or committed.admissions != before.admissions:
+            if not is_settled or committed.admitted != before.admitted:
                 self._fail("membership", f"appended {log} before the previous change was committed")
             if committed.term != log.term:
                 self._fail("membership", f"appended {log} before a commit in its own term")
             changed = log.membership.voters ^ before.membership.voters
             if len(changed) > 1 or node.name in changed or changed - before.membership.names:
                 self._fail("membership", f"changed the voters {sorted(changed)} with {log}")
-        elif log.admissions is not before.admissions:
+        elif log.admitted is not before.admitted:
             if log.membership.index > self._commit_index:
                 self._fail("membership", f"appended {log} before the previous change was committed")
         elif log.command[:1] == messages.ENTRY_APPLICATION:

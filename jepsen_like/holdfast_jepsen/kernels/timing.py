@@ -280,8 +280,8 @@ class TimingChecker:
         """
         node, log = self._node, self._node.journal.log
         since = max(node.now - seconds, self._resumed_at)
-        doubtful = log.admissions.keys() | node.registry.pending_replacements.keys()
-        doubtful |= {name for name, known in node.registry.known.items() if known.admission}
+        doubtful = log.admitted.keys() | node.registry.pending_replacements.keys()
+        doubtful |= {name for name, known in node.registry.known.items() if known.admit_index}
         recent = {peer for peer, at in self._responded_at.items() if at > since}
         return is_quorum([node.name, *(recent - doubtful)], log)
 

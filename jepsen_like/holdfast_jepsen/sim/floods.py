@@ -1,4 +1,4 @@
-"""A small simulation of a node's admission, in which tenants take turns to flood a node whose log has stalled.
+"""A small simulation of a node's load shedding, in which tenants take turns to flood a node whose log has stalled.
 
 However long the stall lasts, the node must refuse the tenant that filled it, and admit an acquire from each of the others.
 Those use the node only lightly beforehand, because heavy use just before a stall counts against a tenant's share too.
@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.table.operations import Acquire
-from holdfast_coordinator.node.admission import IN_FLIGHT_MAX, AdmissionController
+from holdfast_coordinator.node.load_shedding import IN_FLIGHT_MAX, LoadShedder
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.table.pair import expect
 from holdfast_jepsen.sim.table.walk import catch_violation
@@ -32,12 +32,12 @@ def check_floods(seed: int) -> list[str]:
 
 
 class _Run:
-    """One node's admission, its tenants, and the load that the node reports to it."""
+    """One node's load shedding, its tenants, and the load that the node reports to it."""
 
     def __init__(self, rng: Rng) -> None:
         self._rng = rng
         self._tenants = [f"tenant-{number}" for number in range(rng.between(2, 4))]
-        self._admission = AdmissionController()
+        self._shedder = LoadShedder()
         self._now_ns = 0
         self._in_flight = 0
         self._applied = 0
@@ -63,14 +63,14 @@ class _Run:
         for _ in range(self._rng.between(1, 120)):
             self._record_sample(oldest_ns=stalled_at_ns)
             # The limit still grows in the first samples of a stall.
-            for _ in range(self._admission.in_flight_max - self._in_flight):
+            for _ in range(self._shedder.in_flight_max - self._in_flight):
                 self._try_acquire(flooder)
         for tenant in self._tenants:
             is_admitted = self._try_acquire(tenant)
             expect(f"a node filled by {flooder} admits {tenant}", is_admitted, tenant != flooder)
 
     def _try_acquire(self, tenant: str) -> bool:
-        is_admitted = self._admission.try_admit(
+        is_admitted = self._shedder.try_admit(
             ACQUIRE, in_flight=self._in_flight, waiting=0, tenant=tenant
         )
         self._in_flight += is_admitted
@@ -78,4 +78,4 @@ class _Run:
 
     def _record_sample(self, oldest_ns: int | None) -> None:
         self._now_ns += SAMPLE_INTERVAL
-        self._admission.record_sample(self._now_ns, applied=self._applied, oldest_ns=oldest_ns)
+        self._shedder.record_sample(self._now_ns, applied=self._applied, oldest_ns=oldest_ns)

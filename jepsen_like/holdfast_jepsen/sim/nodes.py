@@ -154,7 +154,7 @@ class Nodes:
         """Check that a node readmitted with a new disk cannot vote in the term of its readmission, as it may have voted already."""
         registry = server.engine and server.engine.peer_registry
         own = registry and registry.known.get(server.name)
-        term = own and self.invariants.committed.get(own.admission)
+        term = own and self.invariants.committed.get(own.admit_index)
         if registry and term and registry.may_vote(term):
             self.invariants.report_violation(
                 f"{server.name} may vote in term {term}, in which it was admitted"

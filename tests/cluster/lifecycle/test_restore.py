@@ -15,7 +15,7 @@ import pytest
 
 from holdfast.fencing import Stale
 from holdfast_coordinator.local_cluster import LocalCluster
-from holdfast_coordinator.offline.bootstrap_check import is_awaiting_admission
+from holdfast_coordinator.offline.bootstrap_check import is_waiting_to_be_admitted
 from holdfast_ledger import Duplicate, Ledger
 from kit.cluster import ClusterFactory
 from kit.command import holdfast_command
@@ -161,7 +161,7 @@ async def replace_emptied_node(cluster: LocalCluster, http: aiohttp.ClientSessio
     await cluster.kill("n3")
     shutil.rmtree(cluster.data_dir("n3"))
     await cluster.start_without_waiting("n3", "--bootstrap")
-    await until(lambda: is_awaiting_admission(cluster.data_dir("n3")))
+    await until(lambda: is_waiting_to_be_admitted(cluster.data_dir("n3")))
     await until(lambda: "bootstrap_has_no_effect" in cluster.log("n3"))
     await readiness(http, cluster.url("n3"))
 

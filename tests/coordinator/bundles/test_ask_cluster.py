@@ -75,7 +75,7 @@ def test_election_is_neither_a_refusal_nor_a_sign_that_no_quorum_exists(check_qu
         check_quorum([NO_LEADER, NO_LEADER, DOWN], [READY, READY, DOWN])
 
 
-def test_node_that_awaits_admission_needs_no_quorum(check_quorum, tmp_path):
+def test_node_that_waits_to_be_admitted_needs_no_quorum(check_quorum, tmp_path):
     (tmp_path / "peers").write_text('{"founding": false, "known": {}} 0')
     assert check_quorum([NO_LEADER, READY, DOWN]) == "idle"
 

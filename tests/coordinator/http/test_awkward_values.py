@@ -15,7 +15,7 @@ from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
 from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.http.stream import frames
-from holdfast_coordinator.node.admission import RETRY_AFTER_MS_MIN, AdmissionController
+from holdfast_coordinator.node.load_shedding import RETRY_AFTER_MS_MIN, LoadShedder
 
 DEPTH = 20_000
 AWKWARD = {
@@ -151,4 +151,4 @@ def test_msgpack_nested_near_the_recursion_limit_is_rejected_as_invalid_input():
 
 
 def test_a_negative_wait_does_not_shorten_the_retry_delay():
-    assert AdmissionController().retry_after_ms(10**12, wait_ms=-5000) == RETRY_AFTER_MS_MIN
+    assert LoadShedder().retry_after_ms(10**12, wait_ms=-5000) == RETRY_AFTER_MS_MIN

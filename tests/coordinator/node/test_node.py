@@ -26,8 +26,8 @@ from holdfast.table.outcomes import (
     Withdrawn,
 )
 from holdfast_coordinator.node import batcher, node
-from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.batcher import ENTRY_BYTES_MAX
+from holdfast_coordinator.node.load_shedding import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.orphans import PEER_DISCONNECTED_MS
 from holdfast_coordinator.node.submissions import NO_LEADER_AFTER_MS, UNKNOWN_AFTER_MS

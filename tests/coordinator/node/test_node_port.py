@@ -19,8 +19,8 @@ from holdfast.table.operations import (
     RenewSession,
 )
 from holdfast.table.outcomes import Granted, Passed, Refused, Released, Renewed, SessionOpened
-from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.forwarding import RENEWAL_BATCH_DELAY_MS
+from holdfast_coordinator.node.load_shedding import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.node import HOUSEKEEPING_LATE_SECONDS_MAX, Node, NodeHooks
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog

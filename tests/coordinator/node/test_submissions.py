@@ -1,4 +1,4 @@
-"""Tests of `SubmissionTracker`: operations from admission to outcome, and cleanup after disconnected callers."""
+"""Tests of `SubmissionTracker`: operations from submission to outcome, and cleanup after disconnected callers."""
 
 from __future__ import annotations
 

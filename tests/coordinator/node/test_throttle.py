@@ -13,8 +13,8 @@ from holdfast.protocol.cluster.node_report import BacklogStatus
 from holdfast.table import operations as op
 from holdfast.table.outcomes import Granted, Overloaded, Refused
 from holdfast_coordinator.node import peer_levels
-from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.diagnostics.readiness import why_not_ready
+from holdfast_coordinator.node.load_shedding import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.throttle import DELAY_MS_MAX, BacklogReport, decide_throttle
 from holdfast_coordinator.node.types import Unknown
 

@@ -116,6 +116,6 @@ class Gated(Cluster):
         """Admit the node's new data directory, as `replace-node` does, and reconnect the node to its peers."""
         leader = self.elect()
         directory = self.books[leader].refused[name]
-        assert self.kernel(leader).propose_directory_admission(name, directory)
+        assert self.kernel(leader).propose_new_directory(name, directory)
         self.run_for(0.5)
         self.knock()

@@ -28,7 +28,7 @@ class Script:
             lambda: self.now, lambda _: True, 5.0, self.violations.append
         )
         finish = self.checker.begin_try(N1, OPEN(9_000, "s"))
-        self.checker.record_admission("n1", OpenSession("s", 9_000))
+        self.checker.record_submission("n1", OpenSession("s", 9_000))
         finish(Response({"remaining_ms": 9_000}, 0.0, N1))
         self.lease = SimpleNamespace(ttl=9.0, deadline=8.9)
         ended = SimpleNamespace(done=lambda: False)
@@ -44,7 +44,7 @@ class Script:
         return self.send(at, request, endpoint)
 
     def grant(self, finish):
-        self.checker.record_admission("n1", Acquire(keys=("k",), session="s", request_id=1))
+        self.checker.record_submission("n1", Acquire(keys=("k",), session="s", request_id=1))
         finish(Response({"token": 7, "remaining_ms": 8_000}, 0.0, N1))
 
     def assert_reports(self, violation):
@@ -68,7 +68,7 @@ def test_checker_flags_an_error_that_claims_no_effect_if_a_request_may_have_take
 def test_checker_flags_a_request_that_reached_a_node_but_was_reported_as_not_sent():
     script = Script()
     finish = script.acquire(0.0)
-    script.checker.record_admission("n1", Acquire(keys=("k",), session="s", request_id=1))
+    script.checker.record_submission("n1", Acquire(keys=("k",), session="s", request_id=1))
     finish(NotSent("closed"))
     script.assert_reports("reported as not sent")
 

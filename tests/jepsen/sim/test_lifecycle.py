@@ -99,7 +99,7 @@ def test_equally_slow_disks_report_churn_if_every_slow_leader_hands_over():
 def test_join_reports_no_leader_if_a_promoted_learner_never_hears_that_it_was_admitted():
     promote = Membership.promote_learner_if_ready
 
-    def promote_before_admission_is_stored(membership):
+    def promote_before_admit_entry_is_stored(membership):
         with mock.patch.object(membership._replica.journal, "durable_index", 1 << 62):
             promote(membership)
 
@@ -107,7 +107,7 @@ def test_join_reports_no_leader_if_a_promoted_learner_never_hears_that_it_was_ad
     with (
         mock.patch.object(Node, "accepts_unstored_commits", return_value=False),
         mock.patch.object(
-            Membership, "promote_learner_if_ready", promote_before_admission_is_stored
+            Membership, "promote_learner_if_ready", promote_before_admit_entry_is_stored
         ),
     ):
         reasons = (run(seed, run_options=options, fault_seconds=10.0).reasons for seed in range(3))

@@ -1,4 +1,4 @@
-"""Admission rules for attempts, the holds behind `once`.
+"""The rules for granting attempts, the holds behind `once`.
 
 Invariant: from its grant on, an attempt occupies one of the `done_max` records, until it is completed, resolved or reported to
 have had no effect. While held, it also reserves the bytes of the largest result. So its `complete` never hits a limit.

@@ -86,7 +86,7 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
         else EventPrinter(
             nodes,
             logs,
-            lambda name: bootstrap_check.is_awaiting_admission(loaded.node(name).data_dir),
+            lambda name: bootstrap_check.is_waiting_to_be_admitted(loaded.node(name).data_dir),
         )
     )
     command = processes.build_serve_command(path.absolute(), bootstrap=bootstrap)

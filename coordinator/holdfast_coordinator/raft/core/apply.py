@@ -19,7 +19,7 @@ from holdfast_coordinator.raft.ports import UNFINISHED
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Damage, Replica
     from holdfast_coordinator.raft.core.replication import Replication
-    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
+    from holdfast_coordinator.raft.membership.new_directories import NewDirectories
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
 APPLY_PER_TICK_MAX = 1024
@@ -31,7 +31,7 @@ class EntryApplier:
     """Component that passes committed log entries to the state machine or the membership logic."""
 
     _replica: Replica
-    _admission: DirectoryAdmission
+    _new_directories: NewDirectories
     _membership: Membership
     _replication: Replication
 
@@ -81,8 +81,8 @@ class EntryApplier:
     def _apply_internal_entry(self, index: int, command: bytes) -> None:
         """Apply a Raft-internal entry: a node replacement, membership change or no-op. A restart or repair may apply it again."""
         if command[:1] == messages.ENTRY_ADMIT:
-            name, directory = messages.decode_directory_admission_entry(command)
-            self._admission.on_entry_committed(name, index, directory)
+            name, directory = messages.decode_admit_entry(command)
+            self._new_directories.on_entry_committed(name, index, directory)
         elif command[:1] == messages.ENTRY_MEMBERS:
             self._membership.on_entry_committed(index)
         elif command != messages.ENTRY_NO_OP:

@@ -5,7 +5,7 @@ journal. This module adds (D17, D19):
 
 * A pre-vote (Raft thesis, 9.6), so that a partitioned node cannot depose a healthy leader with an inflated term.
 * The leader lease check (4.2.3): a node that recently heard from its leader rejects candidates.
-* One vote per voter, and no vote from a replaced disk until it has caught up (`membership.admission`).
+* One vote per voter, and no vote from a replaced disk until it has caught up (`membership.new_directories`).
 * The local log decides whether this node may be a candidate and whose votes it counts. A node grants votes regardless
   of the membership in its log, because a new voter may not yet have the entry that promotes it (4.1).
 * An early election when the connection to the leader closes, which usually means that the leader's process has exited.
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.replica import Replica
     from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
-    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
+    from holdfast_coordinator.raft.membership.new_directories import NewDirectories
 
 LEADER_LEASE_FRACTION = 0.75
 """Fraction of the minimum election timeout for which a node rejects candidates after a heartbeat.
@@ -65,13 +65,13 @@ class Election:
     def __init__(
         self,
         replica: Replica,
-        admission: DirectoryAdmission,
+        new_directories: NewDirectories,
         timeouts: AdaptiveTimeouts,
         announce_leader: Callable[[], None],
     ) -> None:
         self._replica = replica
         self._timeouts = timeouts
-        self._admission = admission
+        self._new_directories = new_directories
         self._notify_host_of_leader_change = announce_leader
         self._leader_heard_at = float("-inf")
         self._early_election_until = float("-inf")
@@ -219,7 +219,7 @@ class Election:
         if not ack.term == raft.term == self._led_term or ack.stamp > replica.stamp:
             return
         node = replica.peers[peer]
-        if not self._admission.can_count_ack(peer, raft.match_index[node]):
+        if not self._new_directories.can_count_ack(peer, raft.match_index[node]):
             return
         raft.heard_at[node] = max(raft.heard_at[node], ack.stamp / 1_000_000)
         since = replica.clock() - self._timeouts.quorum_check_seconds
@@ -239,7 +239,7 @@ class Election:
             (is_alone or replica.connected)
             and replica.voter_set.is_voter
             and replica.journal.is_vote_durable  # or else no peer has seen the last vote yet
-            and self._admission.may_vote(raft.term + 1)
+            and self._new_directories.may_vote(raft.term + 1)
             and (replica.damage is None or replica.damage.knows_members)
         )
         if not raft.is_leader and not can_campaign:
@@ -332,7 +332,7 @@ class Election:
             replica.send(peer, messages.TermNotice(replica.raft.term))
         elif self.is_other_leader_active(peer):
             replica.count_dropped_message("pre-vote against a live leader")
-        elif not self._admission.may_vote(request.term):
+        elif not self._new_directories.may_vote(request.term):
             replica.count_dropped_message("vote request to a node that must not vote")
         elif message_filter.is_candidate_up_to_date(
             replica.journal, request.last_index, request.last_term
@@ -380,7 +380,7 @@ class Election:
             self._deposed_by_stale_log_in = request.term
         if not request.is_transfer and self.is_other_leader_active(peer):
             return replica.count_dropped_message("vote request against a live leader")
-        if not self._admission.may_vote(request.term):
+        if not self._new_directories.may_vote(request.term):
             replica.count_dropped_message("vote request to a node that must not vote")
             return replica.adopt_term(peer, request.term)
         if request.term == replica.raft.term and replica.journal.getVotedForNodeId() == peer:

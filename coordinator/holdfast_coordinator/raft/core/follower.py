@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.election import Election
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.core.replica import Damage, Replica
-    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
+    from holdfast_coordinator.raft.membership.new_directories import NewDirectories
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
 SKIPPED_BYTES_MAX = 128 << 20
@@ -29,7 +29,7 @@ class Follower:
 
     _replica: Replica
     _election: Election
-    _admission: DirectoryAdmission
+    _new_directories: NewDirectories
     _membership: Membership
 
     def __post_init__(self) -> None:
@@ -86,7 +86,7 @@ class Follower:
                 for command, index, _ in plan.entries:
                     kind = command[:1]
                     if kind == ENTRY_ADMIT:
-                        self._admission.on_entry_appended(index, command)
+                        self._new_directories.on_entry_appended(index, command)
                     elif kind == ENTRY_MEMBERS:
                         self._membership.on_entry_appended(index, command)
             case message_filter.NoNewEntries():

@@ -20,7 +20,7 @@ The kernel's components share one `Replica`:
     install_snapshot     replacing the local log with a leader's snapshot
     repair               replacing a damaged snapshot with the leader's, or resuming from the node's own files
     apply                passing committed entries to the state machine (the host)
-    admission            replaced data directories
+    new_directories      replaced data directories
     reconfiguration      adding, promoting and removing members
 """
 
@@ -41,7 +41,7 @@ from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
 from holdfast_coordinator.raft.core.write_pipeline import WritePipeline
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure, SnapshotError
-from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
+from holdfast_coordinator.raft.membership.new_directories import NewDirectories
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.ports import RepairableHost
 from holdfast_coordinator.raft.snapshot import members_file
@@ -91,7 +91,7 @@ class Kernel:
         self._announced_leader: tuple[str | None, int] = (None, -1)
         """The leader name and term last reported to the host."""
         self._replica = replica = Replica(config, journal, host, clock=clock, rng=rng)
-        self._admission = DirectoryAdmission(replica, registry)
+        self._new_directories = NewDirectories(replica, registry)
         self._syncs = sync_history.SyncHistory(clock)
         self._timeouts = AdaptiveTimeouts(replica, self._syncs)
         self._transfer = LeadershipTransfer(replica, self._timeouts)
@@ -101,23 +101,25 @@ class Kernel:
         self._counted_index = 0
         """The journal's durable index in pysyncobj's last tick."""
         self._paused_handover_at = 0.0
-        self._membership = Membership(replica, self._admission, self._transfer, registry)
+        self._membership = Membership(replica, self._new_directories, self._transfer, registry)
         self._election = Election(
-            replica, self._admission, self._timeouts, self._notify_host_of_leader_change
+            replica, self._new_directories, self._timeouts, self._notify_host_of_leader_change
         )
-        self._replication = Replication(replica, self._admission, self._transfer, snapshots)
-        self._follower = Follower(replica, self._election, self._admission, self._membership)
+        self._replication = Replication(replica, self._new_directories, self._transfer, snapshots)
+        self._follower = Follower(replica, self._election, self._new_directories, self._membership)
         self._repair = StoreRepair(replica, self._transfer, self._membership, snapshots)
         self._installer = SnapshotInstaller(
             replica, self._election, self._membership, self._repair, snapshots
         )
-        self._applier = EntryApplier(replica, self._admission, self._membership, self._replication)
+        self._applier = EntryApplier(
+            replica, self._new_directories, self._membership, self._replication
+        )
         self._library_ticks_at = 0.0
         """Time after which a follower no longer skips pysyncobj's tick."""
         self._quorum_check_update_at = 0.0
         """Time after which a leader recomputes the timeout of its quorum check."""
         self.stats = replica.stats
-        self.to_disconnect = self._admission.to_disconnect
+        self.to_disconnect = self._new_directories.to_disconnect
         """Removed or replaced peers whose connections the caller must close."""
         self.change_responses: dict[int, messages.MemberChangeResponse | None] = {}
         """The leader's responses to forwarded membership changes, by request number; None while pending."""
@@ -133,7 +135,7 @@ class Kernel:
         self._membership.load_from_log(members, journal[:])
         for command, index, _ in journal[:] if registry is not None else ():
             if command[:1] == messages.ENTRY_ADMIT:
-                self._admission.on_entry_appended(index, command)
+                self._new_directories.on_entry_appended(index, command)
 
     def _restore(
         self, store: SnapshotStore
@@ -370,7 +372,7 @@ class Kernel:
         if peer == self.leader:
             self._election.on_leader_connected()
         self._election.repeat_vote_request(peer)
-        self._admission.on_peer_connected(peer)
+        self._new_directories.on_peer_connected(peer)
         self._membership.on_peer_connected(peer)
 
     def on_peer_disconnected(self, peer: str) -> None:
@@ -426,10 +428,10 @@ class Kernel:
                 if message.term == self.term:
                     self.transfer_leadership()
             case messages.AdmitDirectoryRequest():
-                self.propose_directory_admission(message.node, message.directory)
+                self.propose_new_directory(message.node, message.directory)
             case messages.AdmittedDirectories():
                 for name, index, directory in message.admitted:
-                    self._admission.on_entry_committed(name, index, directory)
+                    self._new_directories.on_entry_committed(name, index, directory)
             case messages.MembershipNotice():
                 self._membership.on_membership_notice(message.configuration)
             case messages.MemberChangeRequest():
@@ -479,7 +481,7 @@ class Kernel:
         if raft.is_leader:
             self._slow_leader.advance()
         self._transfer.advance()
-        self._admission.enable_voting_if_caught_up()
+        self._new_directories.enable_voting_if_caught_up()
         self._membership.promote_learner_if_ready()
         self._is_tick_due = self._installer.is_busy
 
@@ -561,10 +563,10 @@ class Kernel:
         self._replication.cancel_snapshot_transfers()
         self._repair.begin(reason)
 
-    def propose_directory_admission(self, node: str, directory: str) -> bool:
+    def propose_new_directory(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`; return False if that is not allowed now."""
         self._set_clock_and_mark_tick_due()
-        return self._admission.propose_admission(node, directory)
+        return self._new_directories.propose_admit_entry(node, directory)
 
     def change_members(self, *, adds: bool, member: Member) -> None:
         """Append a log entry that adds a learner or removes a member, or raise `AdminRefused`."""

@@ -44,7 +44,7 @@ ENTRY_MEMBERS = b"\x12"
 
 NODE_NAME_BYTES_MAX = configuration.NAME_BYTES_MAX
 DIRECTORY_BYTES = configuration.DIRECTORY_BYTES
-ADMISSIONS_MAX = 256
+ADMITTED_DIRECTORIES_MAX = 256
 """Maximum number of admitted data directories in one message, well above any cluster's size."""
 
 NUMBER_MAX = configuration.NUMBER_MAX
@@ -162,8 +162,8 @@ class AdmitDirectoryRequest:
 class AdmittedDirectories:
     """A message that lists the admitted data directories as (node, log index, directory id).
 
-    A snapshot can skip the admission entries, so nodes send this list on each new connection and after each committed
-    admission.
+    A snapshot can skip the admit entries, so nodes send this list on each new connection and after each committed
+    admit entry.
     """
 
     admitted: tuple[tuple[str, int, str], ...]
@@ -272,7 +272,7 @@ Message = (
 )
 
 _APPEND, _ACK, _VOTE_REQUEST, _VOTE, _TERM_NOTICE, _PRE_VOTE_REQUEST, _PRE_VOTE = range(7)
-_TIMEOUT_NOW, _LEADERSHIP_TRANSFER_REQUEST, _ADMIT_REQUEST, _ADMISSIONS = 7, 8, 9, 13
+_TIMEOUT_NOW, _LEADERSHIP_TRANSFER_REQUEST, _ADMIT_REQUEST, _ADMITTED_DIRECTORIES = 7, 8, 9, 13
 _SNAPSHOT_OFFER, _SNAPSHOT_CHUNK, _SNAPSHOT_RESPONSE = 10, 11, 12
 _MEMBERS, _CHANGE_REQUEST, _CHANGE_RESPONSE = 14, 15, 16
 """Kinds of the membership messages, which are sent only once every node supports format level 4."""
@@ -329,7 +329,7 @@ def encode(message: Message) -> list[Any]:
         case AdmitDirectoryRequest():
             return [_ADMIT_REQUEST, message.node, message.directory]
         case AdmittedDirectories():
-            return [_ADMISSIONS, message.admitted]
+            return [_ADMITTED_DIRECTORIES, message.admitted]
         case MembershipNotice(Configuration(index, members, epoch)):
             return [_MEMBERS, index, configuration.encode_members(members, epoch)]
         case MemberChangeRequest():
@@ -373,7 +373,7 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
         return LeadershipTransferRequest(*_validate_number_fields(fields, 1))
     if kind == _ADMIT_REQUEST:
         return _decode_admit_directory_request(fields)
-    if kind == _ADMISSIONS:
+    if kind == _ADMITTED_DIRECTORIES:
         return _decode_admitted_directories(fields)
     if kind == _SNAPSHOT_OFFER:
         return _decode_snapshot_offer(fields)
@@ -467,8 +467,14 @@ def _decode_admit_directory_request(fields: list[Any]) -> AdmitDirectoryRequest:
 
 
 def _decode_admitted_directories(fields: list[Any]) -> AdmittedDirectories:
-    if len(fields) != 1 or not isinstance(fields[0], list) or len(fields[0]) > ADMISSIONS_MAX:
-        raise MessageError(f"directory admissions must be one list of at most {ADMISSIONS_MAX}")
+    if (
+        len(fields) != 1
+        or not isinstance(fields[0], list)
+        or len(fields[0]) > ADMITTED_DIRECTORIES_MAX
+    ):
+        raise MessageError(
+            f"directory admissions must be one list of at most {ADMITTED_DIRECTORIES_MAX}"
+        )
     admitted = []
     for item in fields[0]:
         if not isinstance(item, list) or len(item) != 3:
@@ -523,13 +529,13 @@ def _validate_directory_id(value: Any) -> str:
     return str(value)
 
 
-def encode_directory_admission_entry(node: str, directory: str) -> bytes:
+def encode_admit_entry(node: str, directory: str) -> bytes:
     """Encode the log entry that admits a new data directory for `node`."""
     return ENTRY_ADMIT + bytes.fromhex(directory) + node.encode()
 
 
-def decode_directory_admission_entry(command: bytes) -> tuple[str, str]:
-    """Return the node name and directory id of an admission entry, or raise `MessageError`."""
+def decode_admit_entry(command: bytes) -> tuple[str, str]:
+    """Return the node name and directory id of an admit entry, or raise `MessageError`."""
     directory, name = command[1 : 1 + DIRECTORY_BYTES], command[1 + DIRECTORY_BYTES :]
     if len(directory) != DIRECTORY_BYTES or not 0 < len(name) <= NODE_NAME_BYTES_MAX:
         raise MessageError("an admission entry must contain a directory id and a node name")
@@ -557,7 +563,7 @@ def validate_log_entry(command: bytes, entry_bytes_max: int) -> None:
                 f"a log entry of {len(command) - 1} bytes is over the limit of {entry_bytes_max}"
             )
     elif command[:1] == ENTRY_ADMIT:
-        decode_directory_admission_entry(command)
+        decode_admit_entry(command)
     elif command[:1] == ENTRY_MEMBERS:
         decode_members_entry(0, command)
     elif command != ENTRY_NO_OP:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
     from holdfast_coordinator.raft.core.replica import Replica
-    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
+    from holdfast_coordinator.raft.membership.new_directories import NewDirectories
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 
 REPLICATION_BYTES_PER_TICK = 4 * 2**20
@@ -57,12 +57,12 @@ class Replication:
     def __init__(
         self,
         replica: Replica,
-        admission: DirectoryAdmission,
+        new_directories: NewDirectories,
         transfer: LeadershipTransfer,
         snapshots: SnapshotStore | None,
     ) -> None:
         self._replica = replica
-        self._admission = admission
+        self._new_directories = new_directories
         self._transfer = transfer
         self._snapshots = (
             None if snapshots is None else SnapshotSender(snapshots, replica.config.heartbeat_s)
@@ -171,10 +171,10 @@ class Replication:
         node, next_index, heard_at = replica.peers[peer], raft.next_index, raft.heard_at
         match_index = raft.match_index[node]
         if ack.reset and self._probe_stamp.get(peer) == ack.stamp > 0:
-            return self._admission.on_acknowledged_entries_lost(peer)
+            return self._new_directories.on_acknowledged_entries_lost(peer)
         # After a gap, a follower rejects every append in flight. Only the first rejection moves the leader back.
         reset = ack.reset and ack.stamp > self._reset_stamp.get(peer, -1)
-        counts = self._admission.can_count_ack(
+        counts = self._new_directories.can_count_ack(
             peer, ack.next_index - 1 if ack.success else match_index
         )
         if ack.success and not counts:
@@ -267,7 +267,7 @@ class Replication:
             return replica.count_dropped_message("ack of what was never sent")
         # The peer is alive, although it acknowledges nothing yet (D20).
         node = replica.peers[peer]
-        if self._admission.can_count_ack(peer, raft.match_index[node]):
+        if self._new_directories.can_count_ack(peer, raft.match_index[node]):
             raft.heard_at[node] = max(raft.heard_at[node], response.stamp / 1_000_000)
         if response.refused:
             return self._snapshots.on_refusal(peer, response.index, replica.clock())

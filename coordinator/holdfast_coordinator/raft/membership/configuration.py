@@ -51,7 +51,7 @@ class Member:
     """Whether the member is a voter; a learner receives the log but counts in no quorum."""
     directory: str = ""
     """The id of the member's data directory, or empty if the leader did not know it yet."""
-    admission: int = 0
+    admit_index: int = 0
     """The log index that admitted the member's data directory, or 0 for an initial member's original directory."""
 
 
@@ -151,7 +151,7 @@ def resolve_member_addresses(
 def encode_members(members: Iterable[Member], epoch: int = 0) -> bytes:
     """Encode a member list deterministically as msgpack."""
     fields = [
-        [m.name, m.raft[0], m.raft[1], m.http, m.votes, m.directory, m.admission]
+        [m.name, m.raft[0], m.raft[1], m.http, m.votes, m.directory, m.admit_index]
         for m in _sort_by_name(members)
     ]
     packed: bytes = msgpack.packb([FORMAT_VERSION, epoch, fields])
@@ -199,18 +199,22 @@ def _decode_member(fields: Any) -> Member:
         raise ConfigurationDecodeError(
             "a member record must have seven fields of the expected types"
         )
-    name, host, port, http, votes, directory, admission = fields
+    name, host, port, http, votes, directory, admit_index = fields
     sizes = [len(text.encode("utf-8", "replace")) for text in (name, host, http)]
     if not 0 < sizes[0] <= NAME_BYTES_MAX or max(sizes[1:]) > ADDRESS_BYTES_MAX:
         raise ConfigurationDecodeError(
             "a member's name is empty, or its name or address is too long"
         )
     is_id = len(directory) == 2 * DIRECTORY_BYTES and set(directory) <= set("0123456789abcdef")
-    if not (is_id or not directory) or not 0 <= admission < NUMBER_MAX or not 0 <= port <= PORT_MAX:
+    if (
+        not (is_id or not directory)
+        or not 0 <= admit_index < NUMBER_MAX
+        or not 0 <= port <= PORT_MAX
+    ):
         raise ConfigurationDecodeError(
             f"member {name!r} has an invalid port, directory id or admission index"
         )
-    return Member(name, (host, port), http, votes, directory, admission)
+    return Member(name, (host, port), http, votes, directory, admit_index)
 
 
 def _sort_by_name(members: Iterable[Member]) -> tuple[Member, ...]:

@@ -11,17 +11,17 @@ The rules:
 1. Nodes exchange directory ids in the handshake and store them. Every node refuses an unexpected id, whatever flags the peer was
    started with. Unknown ids are trusted only during bootstrap. An initial member (a founder) neither votes nor starts an election
    until it has completed a handshake with every other one, so every voter refuses a replaced directory.
-2. `replace-node` appends an admission (node, new id) to the log. A node refuses the old directory once it has the entry, and
+2. `replace-node` appends an *admit entry* (node, new id) to the log. A node refuses the old directory once it has the entry, and
    accepts the new one once the entry is committed.
-3. The other nodes commit an admission without the new node, whose acknowledgements count only once its log has that entry.
-4. The new node votes only in terms after the one in which it learned that its admission was committed.
-5. Committed admissions are sent on every new connection, because a snapshot can skip the entry.
+3. The other nodes commit an admit entry without the new node, whose acknowledgements count only once its log has that entry.
+4. The new node votes only in terms after the one in which it learned that its admit entry was committed.
+5. The admitted directories are sent on every new connection, because a snapshot can skip the entry.
 6. Founders restored from a backup must have the same state. During bootstrap, the handshake includes a digest of that state.
 7. A joining node is admitted in the same way, as is a directory that reuses the name of a removed node.
 
 Why these rules are enough: let the entry A admit the new directory F' in place of F, and let A be committed in term T. By rules
 2 and 3, neither directory counted towards that commit. So a majority M of all voters, which does not include F, acknowledged A in
-term T. If a node of M loses its disk later, the same argument applies to that node's admission.
+term T. If a node of M loses its disk later, the same argument applies to that node's admit entry.
 
 * F' replaces every copy that F held. F' counts towards a quorum only once it has the log up to A, which includes everything
   committed before A.
@@ -31,7 +31,7 @@ term T. If a node of M loses its disk later, the same argument applies to that n
   vote of F lacks A (rule 2), and so cannot win. This holds whether F voted before it was lost, or is only cut off and still runs.
 * The old directory cannot act beside the new one. F' is accepted only once A is committed. Every majority then includes a node of
   M, which refuses F.
-* An admission that is never committed leaves nodes that refuse both directories. Refusing is always safe, and the operator can
+* An admit entry that is never committed leaves nodes that refuse both directories. Refusing is always safe, and the operator can
   run `replace-node` again.
 
 The `peers` file holds one line of JSON and its CRC-32C: the founders, the bootstrap flags, the known ids (and during
@@ -78,7 +78,7 @@ LIMITS_MISMATCH = "other limits"
 ROLLED_BACK = "rolled back"
 """The verdict of a node on itself: the receiver's evidence, or earlier evidence, shows that it has lost data."""
 JOINING = "not admitted yet"
-"""The verdict on a directory whose admission needs nothing more from an operator."""
+"""The verdict on a directory that will be admitted without further steps by an operator."""
 OLDER_VERDICTS = {JOINING: NEW_DIRECTORY}
 """The verdicts that an older version does not know, and what it is sent instead."""
 VERDICTS = frozenset(
@@ -110,11 +110,11 @@ class HandshakeIdentity:
 class HandshakeVerdict:
     """A node's decision to accept or refuse a peer in the handshake.
 
-    `admission` is the log index that admitted the peer's directory, or 0 for a founder's directory.
+    `admit_index` is the log index that admitted the peer's directory, or 0 for a founder's directory.
     """
 
     code: str = ACCEPTED
-    admission: int = 0
+    admit_index: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +122,7 @@ class RegisteredDirectory:
     """A registered data directory id and the log index that admitted it (0 if present since bootstrap)."""
 
     directory: str
-    admission: int
+    admit_index: int
 
 
 class PeerRegistry:
@@ -250,14 +250,14 @@ class PeerRegistry:
     def has_founded_cluster(self) -> bool:
         """Whether this node is an initial member that has finished the bootstrap."""
         own = self.known.get(self.node)
-        return own is not None and own.admission == 0 and not self.founding
+        return own is not None and own.admit_index == 0 and not self.founding
 
     def may_vote(self, term: int) -> bool:
         """Return whether this node may vote in `term` without repeating a vote of a lost disk."""
         own = self.known.get(self.node)
         if own is None or self.is_self_rolled_back or not self.knows_all_voter_directories:
             return False
-        return own.admission == 0 or (
+        return own.admit_index == 0 or (
             self._votes_after_term is not None and term > self._votes_after_term
         )
 
@@ -266,7 +266,7 @@ class PeerRegistry:
         known = self.known.get(peer)
         if known is None or peer in self.pending_replacements:
             return False
-        return known.admission <= min(index, commit_index)
+        return known.admit_index <= min(index, commit_index)
 
     def has_lost_entries(self, peer: str, directory: str) -> bool:
         """Return whether this directory of a peer was found to lack entries that it had acknowledged."""
@@ -280,7 +280,7 @@ class PeerRegistry:
     def boot_id(self, opened: int) -> int:
         """Return a boot number that is unique across all of this node's data directories.
 
-        `opened` is how often the current directory was opened. An admitted directory counts from its admission index,
+        `opened` is how often the current directory was opened. An admitted directory counts from its admit index,
         which follows all entries of earlier directories. Otherwise:
 
             time 0  n1 completes operation (n1, boot 1, sequence 7)
@@ -288,14 +288,14 @@ class PeerRegistry:
             time 2  n1 replays the log and returns the old outcome to its new seventh request
         """
         own = self.known.get(self.node)
-        return (0 if own is None else own.admission) * BOOT_NUMBERS_PER_LOG_INDEX + opened
+        return (0 if own is None else own.admit_index) * BOOT_NUMBERS_PER_LOG_INDEX + opened
 
     def admitted_directories(self) -> list[tuple[str, int, str]]:
         """Return (node, log index, directory id) for every data directory admitted after bootstrap."""
         return [
-            (name, known.admission, known.directory)
+            (name, known.admit_index, known.directory)
             for name, known in sorted(self.known.items())
-            if known.admission > 0
+            if known.admit_index > 0
         ]
 
     # Handshake.
@@ -323,7 +323,7 @@ class PeerRegistry:
             return self._check_unknown_peer(peer, theirs)
         is_withdrawn = peer in self.pending_replacements or self.has_lost_entries(peer, directory)
         if known.directory == directory and not is_withdrawn:
-            return HandshakeVerdict(ACCEPTED, known.admission)
+            return HandshakeVerdict(ACCEPTED, known.admit_index)
         if known.directory != directory:
             self._record_refusal(peer, theirs)
         return HandshakeVerdict(DIRECTORY_MISMATCH)
@@ -343,7 +343,7 @@ class PeerRegistry:
         own = self.known.get(self.node)
         if self.founding and theirs.state != NEWCOMER:
             return HandshakeVerdict()
-        is_admitted_late = not self.founding and (own is None or own.admission > 0)
+        is_admitted_late = not self.founding and (own is None or own.admit_index > 0)
         if is_admitted_late and theirs.state == MEMBER:
             return (
                 HandshakeVerdict()
@@ -357,8 +357,8 @@ class PeerRegistry:
         """Record a mutually accepted handshake; `verdict` is the peer's decision about this node."""
         before = self._to_json_fields()
         own = self.known.get(self.node)
-        if verdict.admission > (0 if own is None else own.admission):
-            self._mark_own_directory_admitted(verdict.admission)
+        if verdict.admit_index > (0 if own is None else own.admit_index):
+            self._mark_own_directory_admitted(verdict.admit_index)
         if peer not in self.known:
             self.known[peer] = RegisteredDirectory(theirs.directory.hex(), 0)
         if self.founding:  # a founder was refused until it had begun too
@@ -377,13 +377,13 @@ class PeerRegistry:
         self._save()
 
     def record_new_directory(self, name: str, index: int, directory: str) -> bool:
-        """Record the committed admission of a node's new data directory, and return whether it was new.
+        """Record a committed admit entry for a node's new data directory, and return whether it was new.
 
         Raises:
-            EngineFailure: The admission replaces this node's own directory.
+            EngineFailure: The admit entry replaces this node's own directory.
         """
         known = self.known.get(name)
-        if known is not None and index <= known.admission:
+        if known is not None and index <= known.admit_index:
             return False
         if name == self.node:
             if directory != self.directory:
@@ -405,12 +405,12 @@ class PeerRegistry:
             self._save()
 
     def enable_voting_if_caught_up(self, commit_index: int, term: int) -> None:
-        """Let this node vote from the next term on, once `commit_index` covers the admission of its data directory."""
+        """Let this node vote from the next term on, once `commit_index` covers the entry that admits its data directory."""
         own = self.known.get(self.node)
         if (
             own is None
             or self._votes_after_term is not None
-            or not 0 < own.admission <= commit_index
+            or not 0 < own.admit_index <= commit_index
         ):
             return
         self._votes_after_term = term
@@ -460,7 +460,7 @@ class PeerRegistry:
             "format": FORMAT_VERSION,
             "founding": self.founding,
             "known": {
-                name: [known.directory, known.admission]
+                name: [known.directory, known.admit_index]
                 for name, known in sorted(self.known.items())
             },
             "votes_above": self._votes_after_term,

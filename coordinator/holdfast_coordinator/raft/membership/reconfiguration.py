@@ -1,10 +1,10 @@
 """Online membership changes, one node at a time (Raft thesis, 4.1 to 4.3).
 
 Adding a node takes three steps, each a log entry: the node becomes a learner, the leader admits its empty data
-directory (`admission`), and the node is promoted once it has caught up. Removing a node takes one entry.
+directory (`new_directories`), and the node is promoted once it has caught up. Removing a node takes one entry.
 
 * A configuration takes effect on each node when its entry is appended, and is reverted if the entry is truncated.
-* A change waits until the previous one is committed. The admission of a data directory counts as a change.
+* A change waits until the previous one is committed. An admit entry counts as a change.
 * A learner is promoted only after it has caught up. A promotion or removal must leave a reachable quorum.
 * A leader does not remove itself; it transfers leadership first.
 
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
     from holdfast_coordinator.raft.core.replica import Replica
-    from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
+    from holdfast_coordinator.raft.membership.new_directories import NewDirectories
     from holdfast_coordinator.raft.membership.peers import PeerRegistry
 
 
@@ -58,13 +58,13 @@ class _CatchUpRound:
 
     term: int
     learner: str
-    admission: int
+    admit_index: int
     goal: int
     since: float
 
-    def belongs_to(self, term: int, learner: str, admission: int) -> bool:
-        """Return whether this round began in `term`, for this learner and this admission of its data directory."""
-        return self.term == term and self.learner == learner and self.admission == admission
+    def belongs_to(self, term: int, learner: str, admit_index: int) -> bool:
+        """Return whether this round began in `term`, for this learner and this admit entry."""
+        return self.term == term and self.learner == learner and self.admit_index == admit_index
 
 
 class Membership:
@@ -76,12 +76,12 @@ class Membership:
     def __init__(
         self,
         replica: Replica,
-        admission: DirectoryAdmission,
+        new_directories: NewDirectories,
         transfer: LeadershipTransfer,
         registry: PeerRegistry | None,
     ) -> None:
         self._replica = replica
-        self._admission = admission
+        self._new_directories = new_directories
         self._transfer = transfer
         self._registry = registry
         names = (
@@ -111,20 +111,20 @@ class Membership:
             if command[:1] == messages.ENTRY_MEMBERS and index > self._history[-1].index:
                 self._history.append(messages.decode_members_entry(index, command))
         for configuration in self._history:
-            self._admission.record_member_directories(configuration)
+            self._new_directories.record_member_directories(configuration)
         self._update_voters_and_allowed_peers()
 
     def on_snapshot_installed(self, snapshot: Configuration | None) -> None:
         """Reset the membership to that of a snapshot installed from the leader."""
         self._history = [snapshot or self._founders]
-        self._admission.record_member_directories(self._history[0])
+        self._new_directories.record_member_directories(self._history[0])
         self._update_voters_and_allowed_peers()
 
     def on_entry_appended(self, index: int, command: bytes) -> None:
         """Activate a newly appended membership entry, and announce it to the connected peers."""
         configuration = messages.decode_members_entry(index, command)
         self._history.append(configuration)
-        self._admission.record_member_directories(configuration)
+        self._new_directories.record_member_directories(configuration)
         self._update_voters_and_allowed_peers()
         for peer in sorted(self._replica.connected):
             self._replica.send(peer, messages.MembershipNotice(configuration))
@@ -147,10 +147,10 @@ class Membership:
         if history[-1].index == index and replica.config.node not in history[-1].names:
             # This node was removed. Its peers now refuse it, and its clients must fail over to another node.
             replica.raft.leader_node = None
-            self._admission.to_disconnect |= replica.connected
+            self._new_directories.to_disconnect |= replica.connected
         elif not replica.raft.is_leader:
             # Only the leader stays connected to a removed node, until that node has this entry and disconnects.
-            self._admission.to_disconnect |= replica.connected - self.contacts.keys()
+            self._new_directories.to_disconnect |= replica.connected - self.contacts.keys()
 
     # Updates from peers and cluster.yml.
 
@@ -170,7 +170,7 @@ class Membership:
         """Use a peer's newer membership for addresses and directory ids, but not to decide who votes."""
         if configuration.index > self._newest_local_or_peer_configuration.index:
             self._peer_configuration = configuration
-            self._admission.record_member_directories(configuration)
+            self._new_directories.record_member_directories(configuration)
             self._update_voters_and_allowed_peers()
 
     def update_member_address(self, member: Member, epoch: int) -> None:
@@ -246,42 +246,42 @@ class Membership:
             return
         directory = self._registry.newcomers.get(name)
         if directory is not None and self._find_change_blocker() is None:
-            self._admission.propose_admission(name, directory)
+            self._new_directories.propose_admit_entry(name, directory)
 
     def _advance_catch_up(self, name: str) -> bool:
         """Start the learner's next catch-up round if one is due. Return whether it has caught up and no change is blocked."""
         replica = self._replica
         term = replica.raft.term
         match_index = replica.raft.match_index[replica.peers[name]]
-        admission = self._find_admission_index(name)
-        if admission > replica.journal.durable_index:
-            # A learner of an older release cannot be told yet that its admission is committed.
+        admit_index = self._find_admit_index(name)
+        if admit_index > replica.journal.durable_index:
+            # A learner of an older release cannot be told yet that its admit entry is committed.
             return False
         current = self._catch_up_round
-        if current is not None and not current.belongs_to(term, name, admission):
+        if current is not None and not current.belongs_to(term, name, admit_index):
             current = None
         is_round_running = current is not None and match_index < current.goal
         if is_round_running or self._find_change_blocker() is not None:
             return False
         now = replica.clock()
         if current is None:
-            # The learner must acknowledge one entry sent after its admission committed, so that it may vote once promoted.
+            # The learner must acknowledge one entry sent after its admit entry committed, so that it may vote once promoted.
             goal = replica.append_internal_entry(messages.ENTRY_NO_OP)
-            self._catch_up_round = _CatchUpRound(term, name, admission, goal, now)
+            self._catch_up_round = _CatchUpRound(term, name, admit_index, goal, now)
             return False
         last_index = message_filter.last_index(replica.journal)
         was_round_slow = now - current.since > replica.config.election_s[0]
         if was_round_slow and match_index < last_index:
-            self._catch_up_round = _CatchUpRound(term, name, admission, last_index, now)
+            self._catch_up_round = _CatchUpRound(term, name, admit_index, last_index, now)
             return False
         return True
 
-    def _find_admission_index(self, name: str) -> int:
+    def _find_admit_index(self, name: str) -> int:
         """Return the index of the log entry that admitted a node's data directory, or 0 if there is none."""
         if self._registry is None:
             return 0
         known = self._registry.known.get(name)
-        return 0 if known is None else known.admission
+        return 0 if known is None else known.admit_index
 
     # Safety checks.
 
@@ -363,7 +363,9 @@ class Membership:
             known = self._registry.known
             members = tuple(
                 [
-                    replace(m, directory=known[m.name].directory, admission=known[m.name].admission)
+                    replace(
+                        m, directory=known[m.name].directory, admit_index=known[m.name].admit_index
+                    )
                     if m.name in known
                     else m
                     for m in members

@@ -88,12 +88,12 @@ def decode_handshake_verdict(body: bytes) -> peers.HandshakeVerdict:
     fields = _unpack_body(body)
     if fields is None or len(fields) != 3 or fields[0] != KIND_VERDICT:
         raise ConnectionRejected("malformed verdict")
-    _, code, admission = fields
+    _, code, admit_index = fields
     if type(code) is not str or code not in peers.VERDICTS:
         raise ConnectionRejected("malformed verdict")
-    if type(admission) is not int or not 0 <= admission < NUMBER_MAX:
+    if type(admit_index) is not int or not 0 <= admit_index < NUMBER_MAX:
         raise ConnectionRejected("malformed verdict")
-    return peers.HandshakeVerdict(code, admission)
+    return peers.HandshakeVerdict(code, admit_index)
 
 
 def compute_handshake_hmac(secret: bytes, role: bytes, dialer: bytes, acceptor: bytes) -> bytes:

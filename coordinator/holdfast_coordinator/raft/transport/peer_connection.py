@@ -633,7 +633,7 @@ class PeerConnection(asyncio.Protocol):
         self._half_close()
 
     def _write_verdict(self, verdict: HandshakeVerdict) -> None:
-        body = msgpack.packb([KIND_VERDICT, verdict.code, verdict.admission])
+        body = msgpack.packb([KIND_VERDICT, verdict.code, verdict.admit_index])
         self._write(pack_frame(self._keys[0], VERDICT_SEQUENCE, body))
 
     def _send_verdict(self, verdict: HandshakeVerdict) -> None:

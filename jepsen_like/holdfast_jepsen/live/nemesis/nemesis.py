@@ -46,7 +46,7 @@ STARTUP_TIMEOUT_SECONDS = 10.0
 """The time for a restarted node to write its first line to the log, on a busy machine."""
 WRITE_TIMEOUT_SECONDS = 10.0
 """How long a power cut waits for an unsynced write. Nodes under load write continuously."""
-READMISSION_TIMEOUT_SECONDS = 60.0
+REJOIN_TIMEOUT_SECONDS = 60.0
 """The time for a wiped node to be readmitted and catch up. Other faults may hit the cluster meanwhile."""
 DELAYS_MS = (20, 80, 300)
 LOSSES_PERCENT = (5, 20, 50)
@@ -198,7 +198,7 @@ class ClusterNemesis(ClientNemesis):
         Record a violation if the node was never refused, or is not ready in time.
         """
         cluster, loop = self._cluster, asyncio.get_running_loop()
-        end = loop.time() + READMISSION_TIMEOUT_SECONDS
+        end = loop.time() + REJOIN_TIMEOUT_SECONDS
         while loop.time() < end:
             if await cluster.get(name, "/readyz") is not None:
                 if REFUSAL_LOG_TEXT in cluster.log(name):
@@ -208,9 +208,7 @@ class ClusterNemesis(ClientNemesis):
             if (leader := await cluster.leader()) is not None:
                 await cluster.post(leader, "/v1/cluster/replace-node", {"node": name})
             await asyncio.sleep(POLL_SECONDS)
-        self._report(
-            f"{name} lost its disk, and was not back after {READMISSION_TIMEOUT_SECONDS:g} s"
-        )
+        self._report(f"{name} lost its disk, and was not back after {REJOIN_TIMEOUT_SECONDS:g} s")
         return False
 
     async def _restart(self, names: Iterable[str]) -> None:

@@ -138,7 +138,7 @@ class ClientRequestChecker:
         self._libraries = [each for each in self._libraries if not each._core.sessions.is_closed]
         self._libraries.append(library)
 
-    def record_admission(self, node: str, operation: Any) -> None:
+    def record_submission(self, node: str, operation: Any) -> None:
         """Record that `node` has accepted an operation from the observed client for processing."""
         if (kind := LEASE_REQUESTS.get(type(operation))) is not None:
             self._admitted_at[node, operation.session, kind] = self._now()

@@ -28,7 +28,7 @@ from holdfast_coordinator.raft.core.messages import (
     Append,
     Vote,
     VoteRequest,
-    decode_directory_admission_entry,
+    decode_admit_entry,
 )
 from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
 from holdfast_jepsen.checker.previous_holds import PreviousHoldChecker
@@ -228,7 +228,7 @@ class RaftInvariants:
             self.on_proposed(self.servers.get(node), index, term)
         known = self.commands.setdefault((index, term), (command, previous))
         if command[:1] == ENTRY_ADMIT:
-            admitted, _ = decode_directory_admission_entry(command)
+            admitted, _ = decode_admit_entry(command)
             self.admitted_in.setdefault(admitted, term)
             self._nodes[admitted].lost = _DurableLog()
         if command[:1] == ENTRY_MEMBERS:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 
 HELD_ACKS: Final = 550 * MILLISECOND
-"""The delay of the entry that adds a learner. Its admission then comes just before the leader dials the refused learner again."""
+"""The delay of the entry that adds a learner. Its admit entry then comes just before the leader dials the refused learner again."""
 LONG_WRITE_MS: Final = (250, 390)  # below the shortest election timeout
 MOVE_STEP: Final = SECOND
 ELECTS_WITHIN: Final = 5 * SECOND

@@ -42,7 +42,9 @@ HEDGE_REFUSALS: Final = (None, None, Code.LIMIT_REACHED, Code.LIMIT_REACHED, Cod
 """The possible refusals for all retries of an acquire that had a fault. None means that the retries are served."""
 
 
-def intercept_admission(server: Server, decide: Callable[[str, Operation], Refused | None]) -> None:
+def intercept_submissions(
+    server: Server, decide: Callable[[str, Operation], Refused | None]
+) -> None:
     """Call `decide` with the node's name and each operation that reaches `server`. The node sends any refusal that it returns."""
     base = server.settings.node_class
 
@@ -66,7 +68,7 @@ class RequestNemesis:
         self._hedge_refusals: dict[tuple[str, object], Code | None] = {}
         self._context = FaultContext(cluster)
         for server in cluster.servers:
-            intercept_admission(server, self._admit_or_refuse)
+            intercept_submissions(server, self._admit_or_refuse)
         cluster.gateway.on_new_client = self._add_checker
 
     def _add_checker(self, client: SimClient) -> None:
@@ -82,7 +84,7 @@ class RequestNemesis:
         is_active = self._cluster.world.now >= QUIET_NS and not self._cluster.is_healed
         code = self._inject(client, node, operation) if is_active else None
         if code is None:
-            self._checkers[client].record_admission(node, operation)
+            self._checkers[client].record_submission(node, operation)
             return None
         self._cluster.gateway.disturbed_at[client] = self._cluster.world.now
         return Refused(code.value, "refused by the nemesis")

@@ -39,9 +39,9 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda server, _: _is_founding(server)),
     Probe("a founder with a new disk meets the cluster", PeerRegistry, "_record_refusal",
           before=lambda registry, peer, theirs: theirs.state == FOUNDER and peer in registry.known),
-    Probe("a learner connects before the leader has stored its admission", Membership, "on_peer_connected",
+    Probe("a learner connects before the leader has stored its admit entry", Membership, "on_peer_connected",
           before=lambda it, peer: it._replica.raft.is_leader and it._history[-1].learner and peer in it._registry.known
-          and it._registry.known[peer].admission > it._replica.journal.durable_index),
+          and it._registry.known[peer].admit_index > it._replica.journal.durable_index),
     Probe("a leader's slow syncs grow longer", Server, "delay_syncs",
           before=lambda server, delay, *_: 0 < server.sync_delay < delay and server.engine and server.engine.is_leader),
 )

@@ -15,7 +15,7 @@ import msgspec
 from holdfast.table import cleanup
 from holdfast.table.operations import Acquire
 from holdfast_jepsen.sim.checker.overload import OWN_PREFIX, POLL_SECONDS, OverloadChecker
-from holdfast_jepsen.sim.nemesis.requests import intercept_admission
+from holdfast_jepsen.sim.nemesis.requests import intercept_submissions
 from holdfast_jepsen.sim.workload.payments import SimProcess
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload.once.backend import Delivery, Request
@@ -66,7 +66,7 @@ class BurstWorkload:
     def start(self) -> None:
         """Start the bursts and their checker. Both end when the client is crashed."""
         for server in self._cluster.servers:
-            intercept_admission(server, self._admit_or_refuse)
+            intercept_submissions(server, self._admit_or_refuse)
         self._cluster.clients.append(self._client)
         self._client.start(self._run_bursts)
         self._poll()
@@ -76,7 +76,7 @@ class BurstWorkload:
         if is_crowded and isinstance(operation, Acquire) and self._crowded_key in operation.keys:
             return cleanup._TRY_AGAIN
         if (getattr(operation, "session", None) or "").startswith(f"{self._client.name}-"):
-            self._checker.record_admission(node, operation)
+            self._checker.record_submission(node, operation)
         return None
 
     def _poll(self) -> None:

@@ -13,7 +13,7 @@ from holdfast.table.operations import Acquire, Entry, Origin
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_APPLICATION,
     ENTRY_NO_OP,
-    encode_directory_admission_entry,
+    encode_admit_entry,
 )
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -33,7 +33,7 @@ def data(tmp_path: Path) -> Path:
     journal.add(ENTRY_NO_OP, 1, 0)
     journal.add(ENTRY_NO_OP, 2, 2)
     journal.add(ENTRY_APPLICATION + batch, 3, 2)
-    journal.add(encode_directory_admission_entry("n3", "ab" * 16), 4, 2)
+    journal.add(encode_admit_entry("n3", "ab" * 16), 4, 2)
     journal.sync()
     journal._destroy()
     directory.close()

@@ -24,11 +24,11 @@ def test_peer_with_a_replaced_disk_is_refused_based_on_the_snapshots_member_list
     cluster = Gated()
     book = cluster.books["n1"]
     members = (
-        Member("n1", directory=directory_id(44), admission=5),
+        Member("n1", directory=directory_id(44), admit_index=5),
         Member("n2", directory=directory_id(2)),
-        Member("n3", directory=directory_id(33), admission=7),
+        Member("n3", directory=directory_id(33), admit_index=7),
     )
-    cluster.kernel("n1")._admission.record_member_directories(Configuration(9, members))
+    cluster.kernel("n1")._new_directories.record_member_directories(Configuration(9, members))
     assert book.known["n2"] == RegisteredDirectory(directory_id(2), 0)
     assert book.known["n3"] == RegisteredDirectory(directory_id(33), 7)
     old = HandshakeIdentity(bytes.fromhex(directory_id(3)), state=MEMBER)

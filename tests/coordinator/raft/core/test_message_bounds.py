@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from holdfast_coordinator.raft.core.messages import (
-    ADMISSIONS_MAX,
+    ADMITTED_DIRECTORIES_MAX,
     DIGEST_BYTES,
     ENTRIES_PER_APPEND_MAX,
     ENTRY_APPLICATION,
@@ -37,9 +37,9 @@ from holdfast_coordinator.raft.core.messages import (
     Vote,
     VoteRequest,
     decode,
-    decode_directory_admission_entry,
+    decode_admit_entry,
     encode,
-    encode_directory_admission_entry,
+    encode_admit_entry,
     encode_members_entry,
     validate_log_entry,
 )
@@ -81,7 +81,7 @@ AT_THE_BOUNDS: list[Message] = [
         0,
         0,
         (
-            (1, encode_directory_admission_entry(NAME, DIRECTORY)),
+            (1, encode_admit_entry(NAME, DIRECTORY)),
             (1, encode_members_entry(NINE, 3)),
         ),
     ),
@@ -98,7 +98,7 @@ AT_THE_BOUNDS: list[Message] = [
     LeadershipTransferRequest(LAST),
     AdmitDirectoryRequest(NAME, DIRECTORY),
     AdmitDirectoryRequest("n", DIRECTORY),
-    AdmittedDirectories(((NAME, LAST, DIRECTORY),) * ADMISSIONS_MAX),
+    AdmittedDirectories(((NAME, LAST, DIRECTORY),) * ADMITTED_DIRECTORIES_MAX),
     AdmittedDirectories(()),
     MembershipNotice(Configuration(LAST, NINE, 7)),
     MemberChangeRequest(LAST, True, Member("n1", ("there", 65_535), "http://there")),
@@ -150,7 +150,7 @@ TOO_MUCH: list[Message] = [
     AdmitDirectoryRequest("n", DIRECTORY[1:]),
     AdmitDirectoryRequest("n", DIRECTORY + "0"),
     AdmitDirectoryRequest("n", "g" + DIRECTORY[1:]),
-    AdmittedDirectories((("n", 1, DIRECTORY),) * (ADMISSIONS_MAX + 1)),
+    AdmittedDirectories((("n", 1, DIRECTORY),) * (ADMITTED_DIRECTORIES_MAX + 1)),
     MemberChangeResponse(0, "c" * (REFUSAL_CHARS_MAX + 1), ""),
     MemberChangeResponse(0, "", "d" * (REFUSAL_CHARS_MAX + 1)),
     SnapshotOffer(3, 0, 0, 1, 1, DIGEST),
@@ -172,14 +172,12 @@ def test_message_just_beyond_bounds_is_rejected(message: Message) -> None:
 
 def test_node_replacement_entry_round_trips_node_name_and_data_directory_id() -> None:
     for name in ("n", NAME):
-        assert decode_directory_admission_entry(
-            encode_directory_admission_entry(name, DIRECTORY)
-        ) == (name, DIRECTORY)
+        assert decode_admit_entry(encode_admit_entry(name, DIRECTORY)) == (name, DIRECTORY)
     for wrong in ("", NAME + "n"):
         with pytest.raises(MessageError):
-            decode_directory_admission_entry(encode_directory_admission_entry(wrong, DIRECTORY))
+            decode_admit_entry(encode_admit_entry(wrong, DIRECTORY))
     with pytest.raises(MessageError):
-        decode_directory_admission_entry(encode_directory_admission_entry("", DIRECTORY)[:-1])
+        decode_admit_entry(encode_admit_entry("", DIRECTORY)[:-1])
 
 
 def test_entry_size_limit_excludes_type_byte() -> None:

@@ -29,15 +29,15 @@ def start(tmp_path):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-@pytest.mark.parametrize("admission", [0, 7], ids=["founders", "admitted members"])
+@pytest.mark.parametrize("admit_index", [0, 7], ids=["founders", "admitted members"])
 def test_existing_cluster_refuses_a_late_bootstrapping_node_that_already_knows_the_members(
-    start, admission, restarts
+    start, admit_index, restarts
 ):
     leader, n4, n5 = start("n1", ["n1"]), start("n4", NAMES), start("n5", NAMES)
     assert handshake(n4, n5)
     for name in NAMES[:3]:
-        if admission:
-            n5.record_new_directory(name, admission, directory_id(name))
+        if admit_index:
+            n5.record_new_directory(name, admit_index, directory_id(name))
         else:
             n5.record_initial_member_directory(name, directory_id(name))
     if restarts:

@@ -21,7 +21,7 @@ from holdfast_coordinator.raft.core.messages import (
     TermNotice,
     Vote,
     VoteRequest,
-    encode_directory_admission_entry,
+    encode_admit_entry,
 )
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import (
@@ -148,7 +148,7 @@ class TestD37ALostDiskVotes:
         leader, follower, _ = schedule(cluster)
         cluster.bootstrap = False
         cluster.start(follower)
-        cluster.kernel(leader).propose_directory_admission(follower, cluster.places[follower].id)
+        cluster.kernel(leader).propose_new_directory(follower, cluster.places[follower].id)
         cluster.run_for(5)
         cluster.knock()
         cluster.run_for(5)
@@ -165,7 +165,7 @@ class TestD37ALostDiskVotes:
         cluster.bootstrap = False
         cluster.start(follower)
         cluster.heal_all()
-        cluster.kernel(leader).propose_directory_admission(follower, cluster.places[follower].id)
+        cluster.kernel(leader).propose_new_directory(follower, cluster.places[follower].id)
         cluster.run_round_on_node(leader)
         old = HandshakeIdentity(
             bytes.fromhex(directory_id(NAMES.index(follower) + 1)), state=MEMBER
@@ -257,7 +257,7 @@ class TestWhatAnAdmittedNodeMayDo:
         It may already have voted in that term before its old disk was lost.
         """
         node, book = newcomer
-        entries = ((4, b"\x10E"), (4, encode_directory_admission_entry("n1", directory_id(9))))
+        entries = ((4, b"\x10E"), (4, encode_admit_entry("n1", directory_id(9))))
         node.receive("n2", Append(4, 3, 1, 0, 1, entries))
         node.tick()
         assert not book.may_vote(5), "its admission is committed, but not yet on its disk"
@@ -283,9 +283,9 @@ class TestWhatAnAdmittedNodeMayDo:
         assert again.may_vote(5)
 
 
-def through_verdict(admission: int) -> HandshakeVerdict:
-    """Return the handshake verdict that accepts a data directory admitted by the log entry at index `admission`."""
-    return HandshakeVerdict(ACCEPTED, admission)
+def through_verdict(admit_index: int) -> HandshakeVerdict:
+    """Return the handshake verdict that accepts a data directory admitted by the log entry at index `admit_index`."""
+    return HandshakeVerdict(ACCEPTED, admit_index)
 
 
 def test_leader_counts_a_replacement_nodes_acks_only_from_the_entry_that_added_the_node() -> None:
@@ -307,7 +307,7 @@ def test_leader_counts_a_replacement_nodes_acks_only_from_the_entry_that_added_t
     leader.receive("n3", Ack(1, 3, True, False, 1))
     assert leader.match_index["n3"] == 2
     leader.on_peer_disconnected("n3")
-    assert leader.propose_directory_admission("n3", directory_id(33))
+    assert leader.propose_new_directory("n3", directory_id(33))
     assert leader.match_index["n3"] == 0
     leader.tick()
     say(leader)

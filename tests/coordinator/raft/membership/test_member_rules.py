@@ -180,8 +180,8 @@ def test_node_learns_data_directory_ids_from_a_member_list_sent_by_a_peer() -> N
     leader = cluster.elect()
     one, two = (name for name in cluster.names if name != leader)
     members = tuple(
-        Member(name, (name, 1), directory=directory_id(number), admission=admission)
-        for name, number, admission in ((one, 55, 5), ("n7", 77, 7), ("n8", 88, 0))
+        Member(name, (name, 1), directory=directory_id(number), admit_index=admit_index)
+        for name, number, admit_index in ((one, 55, 5), ("n7", 77, 7), ("n8", 88, 0))
     )
     members = (*members, Member("n9", ("n9", 1)))  # it has not come yet
     cluster.kernel(leader).receive(two, MembershipNotice(Configuration(17, members)))
@@ -202,10 +202,10 @@ def test_duplicate_request_to_replace_a_node_appends_only_one_log_entry() -> Non
     node = cluster.kernel(leader)
     before = node.last_index
     for directory, count in ((77, 1), (77, 1), (78, 2)):
-        assert node.propose_directory_admission(gone, directory_id(directory))
+        assert node.propose_new_directory(gone, directory_id(directory))
         assert node.last_index == before + count
-    assert not node.propose_directory_admission(other, directory_id(79))
-    assert not node.propose_directory_admission("n9", directory_id(79))
+    assert not node.propose_new_directory(other, directory_id(79))
+    assert not node.propose_new_directory("n9", directory_id(79))
 
 
 class TestTheBookOnDisk:
@@ -229,7 +229,7 @@ class TestTheBookOnDisk:
         theirs = HandshakeIdentity(
             bytes.fromhex(directory_id(2)), book.build_introduction().limits, MEMBER
         )
-        book.on_peer_accepted("n2", theirs, HandshakeVerdict(admission=7))
+        book.on_peer_accepted("n2", theirs, HandshakeVerdict(admit_index=7))
         check()
         book.record_initial_member_directory("n3", directory_id(3))
         check()

@@ -21,7 +21,7 @@ from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Entry, Origin, Release
 from holdfast_coordinator.node import compaction as machine_compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.core.messages import encode_directory_admission_entry
+from holdfast_coordinator.raft.core.messages import encode_admit_entry
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot import forking
 from holdfast_coordinator.raft.snapshot.compaction import (
@@ -518,7 +518,7 @@ def test_compactor_dies_with_its_parent_without_having_to_notice(real, list_proc
 def test_compactor_skips_internal_entries_and_rejects_unknown_types() -> None:
     life = Life(MemoryDisk())
     life.propose(b"one")
-    life.kernel._raft.append_command(encode_directory_admission_entry("n9", "5a" * 16))
+    life.kernel._raft.append_command(encode_admit_entry("n9", "5a" * 16))
     life.propose(b"two")
     info = life.take_snapshot()
     assert life.store.load(info.index)[1] == life.host.snapshot()

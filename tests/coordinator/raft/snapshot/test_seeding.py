@@ -201,7 +201,7 @@ def admitted(cluster: Founding, name: str) -> None:
     """Have the leader admit the new data directory of `name`, and replicate one more entry."""
     leader = cluster.elect()
     directory = cluster.books[leader].refused[name]
-    assert cluster.kernel(leader).propose_directory_admission(name, directory)
+    assert cluster.kernel(leader).propose_new_directory(name, directory)
     cluster.run_for(1)
     for other in set(cluster.names) - {name}:
         cluster._connect(other, name)  # it tries again, as the transport does

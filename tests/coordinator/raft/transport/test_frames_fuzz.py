@@ -205,7 +205,7 @@ _directory = st.binary(min_size=16, max_size=16).map(bytes.hex)
 _command = st.one_of(
     st.just(schema.ENTRY_NO_OP),
     st.binary(max_size=ENTRY_BYTES_MAX).map(lambda rest: schema.ENTRY_APPLICATION + rest),
-    st.tuples(_name, _directory).map(lambda given: schema.encode_directory_admission_entry(*given)),
+    st.tuples(_name, _directory).map(lambda given: schema.encode_admit_entry(*given)),
 )
 
 
@@ -434,14 +434,14 @@ def test_frame_kind_rejects_bool_and_float(kind: Any, items: list[Any]) -> None:
 @example(2, "accepted", True)
 @example(2, "accepted", 1.0)
 def test_handshake_result_decoder_rejects_values_of_wrong_type(
-    kind: Any, code: Any, admission: Any
+    kind: Any, code: Any, admit_index: Any
 ) -> None:
-    body = msgpack.packb([kind, code, admission])
+    body = msgpack.packb([kind, code, admit_index])
     try:
         verdict = frames.decode_handshake_verdict(body)
     except frames.ConnectionRejected:
         return
-    assert msgpack.packb([frames.KIND_VERDICT, verdict.code, verdict.admission]) == body
+    assert msgpack.packb([frames.KIND_VERDICT, verdict.code, verdict.admit_index]) == body
 
 
 _bodies = st.one_of(

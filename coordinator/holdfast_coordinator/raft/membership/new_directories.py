@@ -1,6 +1,6 @@
-"""Admission of a node's new data directory through the Raft log, after a disk replacement.
+"""Admits a node's new data directory through an *admit entry* in the Raft log, after a disk replacement.
 
-Once the admission entry is appended, the old directory is refused and its acknowledgements no longer count. Once the
+Once the admit entry is appended, the old directory is refused and its acknowledgements no longer count. Once the
 entry is committed, the new directory is accepted (D37). `peers` stores the directory ids and explains the rules.
 """
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast_coordinator.raft.engine")
 
 
-class DirectoryAdmission:
+class NewDirectories:
     """Component that tracks, from the log, which data directory may vote and acknowledge for each node.
 
     Without a peer registry, every directory is accepted.
@@ -43,7 +43,7 @@ class DirectoryAdmission:
         )
 
     def on_peer_connected(self, peer: str) -> None:
-        """Send the committed directory admissions to a peer, which may have skipped them through a snapshot."""
+        """Send the admitted directories to a peer, which may have skipped them through a snapshot."""
         if self._registry is not None and (admitted := self._registry.admitted_directories()):
             self._replica.send(peer, messages.AdmittedDirectories(tuple(admitted)))
 
@@ -56,7 +56,7 @@ class DirectoryAdmission:
         log.error("%s refuses %s: %s", registry.node, peer, explain_refusal(peer, ROLLED_BACK))
         self._reset_match_index_and_disconnect(peer)
 
-    def propose_admission(self, node: str, directory: str) -> bool:
+    def propose_admit_entry(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`, unless one is already pending.
 
         Returns:
@@ -68,8 +68,8 @@ class DirectoryAdmission:
             return False
         configuration = replica.configuration
         if node not in configuration.names or configuration.index > raft.commit_index:
-            return False  # an admission counts as a membership change: only one at a time
-        command = messages.encode_directory_admission_entry(node, directory)
+            return False  # an admit entry counts as a membership change: only one at a time
+        command = messages.encode_admit_entry(node, directory)
         journal = replica.journal
         unapplied = range(max(raft.last_applied + 1 - journal[0][1], 0), len(journal))
         if not any(journal[position][0] == command for position in unapplied):
@@ -85,15 +85,15 @@ class DirectoryAdmission:
         registry = self._registry
         if registry is None:
             return
-        name, directory = messages.decode_directory_admission_entry(command)
+        name, directory = messages.decode_admit_entry(command)
         known = registry.known.get(name)
-        if name == self._replica.config.node or (known is not None and index <= known.admission):
+        if name == self._replica.config.node or (known is not None and index <= known.admit_index):
             return
         registry.pending_replacements[name] = directory
         self._reset_match_index_and_disconnect(name)
 
     def on_entry_committed(self, name: str, index: int, directory: str) -> None:
-        """Start accepting a node's new data directory once its admission is committed, and notify the peers."""
+        """Start accepting a node's new data directory once its admit entry is committed, and notify the peers."""
         registry = self._registry
         if registry is None:
             return
@@ -112,7 +112,7 @@ class DirectoryAdmission:
         """Record the data directory ids that a membership entry lists.
 
         Each was admitted, or bootstrapped the cluster, before the entry was written. A different id under this node's
-        own name is skipped, because its admission entry deals with that case.
+        own name is skipped, because its admit entry deals with that case.
         """
         registry = self._registry
         if registry is None:
@@ -122,13 +122,13 @@ class DirectoryAdmission:
                 member.name == registry.node and member.directory != registry.directory
             ):
                 continue
-            if member.admission:
-                self.on_entry_committed(member.name, member.admission, member.directory)
+            if member.admit_index:
+                self.on_entry_committed(member.name, member.admit_index, member.directory)
             else:
                 registry.record_initial_member_directory(member.name, member.directory)
 
     def enable_voting_if_caught_up(self) -> None:
-        """Let this node vote from the next term on, once the admission of its data directory is committed and on its disk."""
+        """Let this node vote from the next term on, once the entry that admits its data directory is committed and on its disk."""
         if self._registry is not None:
             raft = self._replica.raft
             stored_index = min(raft.commit_index, self._replica.journal.durable_index)

@@ -1,4 +1,4 @@
-"""Tests of admission control: the in-flight limit follows throughput, and retry delays grow with refused callers."""
+"""Tests of load shedding: the in-flight limit follows throughput, and retry delays grow with refused callers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from holdfast.table.operations import Acquire, RedisTransaction, RedisWrite, RenewSession
-from holdfast_coordinator.node.admission import (
+from holdfast_coordinator.node.load_shedding import (
     IN_FLIGHT_INITIAL,
     IN_FLIGHT_MAX,
     IN_FLIGHT_MIN,
@@ -16,7 +16,7 @@ from holdfast_coordinator.node.admission import (
     RETRY_AFTER_MS_MAX,
     RETRY_AFTER_MS_MIN,
     WAITING_MAX,
-    AdmissionController,
+    LoadShedder,
 )
 
 ACQUIRE = Acquire(("k",), "s" * 32)
@@ -24,10 +24,10 @@ LOOK_MS = 250
 
 
 class Watched:
-    """An `AdmissionController` with a virtual clock, to which tests feed load samples."""
+    """A `LoadShedder` with a virtual clock, to which tests feed load samples."""
 
     def __init__(self) -> None:
-        self.admission = AdmissionController()
+        self.shedder = LoadShedder()
         self.now_ms = 0
         self.settled = 0
         self.record_sample()
@@ -40,14 +40,14 @@ class Watched:
         self.now_ms += LOOK_MS
         self.settled += done
         since = None if oldest_ms is None else (self.now_ms - oldest_ms) * 1_000_000
-        self.admission.record_sample(self.now_ms * 1_000_000, applied=self.settled, oldest_ns=since)
+        self.shedder.record_sample(self.now_ms * 1_000_000, applied=self.settled, oldest_ns=since)
 
     def try_admit(self, in_flight: int) -> bool:
-        return self.admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0)
+        return self.shedder.try_admit(ACQUIRE, in_flight=in_flight, waiting=0)
 
     def retry_times(self, count: int) -> list[int]:
         """Return the retry delays, in milliseconds, that `count` callers would get if they were refused now."""
-        return [self.admission.retry_after_ms(self.now_ms * 1_000_000) for _ in range(count)]
+        return [self.shedder.retry_after_ms(self.now_ms * 1_000_000) for _ in range(count)]
 
 
 @pytest.fixture
@@ -62,18 +62,18 @@ def test_high_queue_latency_lowers_in_flight_limit(watched: Watched) -> None:
     """
     for _ in range(8):
         watched.record_sample(done=500, oldest_ms=2 * QUEUE_MS_MAX)
-    assert watched.admission.in_flight_max == 2_000 * QUEUE_MS_MAX // 1000
-    assert not watched.admission.try_admit(ACQUIRE, in_flight=1_000, waiting=0)
-    assert watched.admission.try_admit(ACQUIRE, in_flight=999, waiting=0)
+    assert watched.shedder.in_flight_max == 2_000 * QUEUE_MS_MAX // 1000
+    assert not watched.shedder.try_admit(ACQUIRE, in_flight=1_000, waiting=0)
+    assert watched.shedder.try_admit(ACQUIRE, in_flight=999, waiting=0)
 
 
 def test_low_queue_latency_raises_in_flight_limit_gradually(watched: Watched) -> None:
     watched.record_sample(done=1, oldest_ms=2 * QUEUE_MS_MAX)
-    assert watched.admission.in_flight_max == IN_FLIGHT_MIN
+    assert watched.shedder.in_flight_max == IN_FLIGHT_MIN
     for _ in range(20):
-        assert watched.try_admit(watched.admission.in_flight_max - 1)
+        assert watched.try_admit(watched.shedder.in_flight_max - 1)
         watched.record_sample(done=100, oldest_ms=QUEUE_MS_MAX)
-    assert watched.admission.in_flight_max == IN_FLIGHT_MAX
+    assert watched.shedder.in_flight_max == IN_FLIGHT_MAX
 
 
 def test_raised_in_flight_limit_returns_to_its_initial_value_under_light_load(
@@ -84,12 +84,12 @@ def test_raised_in_flight_limit_returns_to_its_initial_value_under_light_load(
     If the limit stayed high, the next burst would be admitted all at once and all its requests would be slow.
     """
     for _ in range(20):
-        watched.try_admit(watched.admission.in_flight_max - 1)
+        watched.try_admit(watched.shedder.in_flight_max - 1)
         watched.record_sample(done=100)
     for _ in range(20):
         watched.try_admit(10)
         watched.record_sample(done=100)
-    assert watched.admission.in_flight_max == IN_FLIGHT_INITIAL
+    assert watched.shedder.in_flight_max == IN_FLIGHT_INITIAL
 
 
 def test_election_does_not_lower_in_flight_limit(watched: Watched) -> None:
@@ -97,13 +97,13 @@ def test_election_does_not_lower_in_flight_limit(watched: Watched) -> None:
     watched.record_sample(done=500)
     for each in range(1, 12):
         watched.record_sample(oldest_ms=each * LOOK_MS)
-    assert watched.admission.in_flight_max == IN_FLIGHT_INITIAL
+    assert watched.shedder.in_flight_max == IN_FLIGHT_INITIAL
 
 
 def test_renewals_are_admitted_beyond_the_acquire_limit_up_to_a_hard_cap(
     watched: Watched,
 ) -> None:
-    admits = watched.admission.try_admit
+    admits = watched.shedder.try_admit
     assert not admits(ACQUIRE, in_flight=IN_FLIGHT_INITIAL, waiting=0)
     assert admits(RenewSession("s" * 32), in_flight=IN_FLIGHT_MAX, waiting=0)
     assert admits(RenewSession("s" * 32), in_flight=0, waiting=WAITING_MAX)
@@ -161,11 +161,11 @@ def test_retries_are_spaced_further_apart_under_sustained_overload_than_after_a_
 
 
 def test_has_capacity_is_true_exactly_when_an_acquire_would_be_admitted(watched: Watched) -> None:
-    admission = watched.admission
+    shedder = watched.shedder
     for in_flight in (0, IN_FLIGHT_INITIAL - 1, IN_FLIGHT_INITIAL, 3 * IN_FLIGHT_MAX):
-        foretold = admission.has_capacity(in_flight, 0, "")
+        foretold = shedder.has_capacity(in_flight, 0, "")
         assert foretold == (in_flight < IN_FLIGHT_INITIAL)
-        assert admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0) == foretold
+        assert shedder.try_admit(ACQUIRE, in_flight=in_flight, waiting=0) == foretold
 
 
 def test_retry_after_returns_to_its_minimum_once_overload_has_passed(watched: Watched) -> None:
@@ -176,28 +176,28 @@ def test_retry_after_returns_to_its_minimum_once_overload_has_passed(watched: Wa
 
 
 def test_overload_by_one_tenant_does_not_block_other_tenants(watched: Watched) -> None:
-    admission = watched.admission
+    shedder = watched.shedder
     in_flight = 0
     for _ in range(2_000):
-        in_flight += admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0, tenant="crowd")
+        in_flight += shedder.try_admit(ACQUIRE, in_flight=in_flight, waiting=0, tenant="crowd")
     assert in_flight == IN_FLIGHT_INITIAL
     now_ns = watched.now_ms * 1_000_000
     for _ in range(976):
-        admission.retry_after_ms(now_ns, "crowd")
+        shedder.retry_after_ms(now_ns, "crowd")
     for _ in range(100):
-        assert admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0, tenant="other")
+        assert shedder.try_admit(ACQUIRE, in_flight=in_flight, waiting=0, tenant="other")
         in_flight += 1
-    assert not admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0, tenant="crowd")
-    assert admission.retry_after_ms(now_ns, "other") <= 2 * RETRY_AFTER_MS_MIN
+    assert not shedder.try_admit(ACQUIRE, in_flight=in_flight, waiting=0, tenant="crowd")
+    assert shedder.retry_after_ms(now_ns, "other") <= 2 * RETRY_AFTER_MS_MIN
 
 
 def test_retry_after_never_exceeds_callers_wait_timeout(watched: Watched) -> None:
-    retries = [watched.admission.retry_after_ms(0, "crowd", 2_000) for _ in range(1_000)]
+    retries = [watched.shedder.retry_after_ms(0, "crowd", 2_000) for _ in range(1_000)]
     assert max(retries) == 2_000
 
 
 def test_full_queues_of_one_tenant_leave_room_for_the_others(watched: Watched) -> None:
-    admits = watched.admission.try_admit
+    admits = watched.shedder.try_admit
     assert all(admits(ACQUIRE, in_flight=0, waiting=n, tenant="crowd") for n in range(200))
     assert not admits(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="crowd")
     assert not admits(ACQUIRE, in_flight=500, waiting=WAITING_MAX - 500, tenant="crowd")
@@ -205,42 +205,42 @@ def test_full_queues_of_one_tenant_leave_room_for_the_others(watched: Watched) -
 
 
 def test_stalled_node_remembers_which_tenant_filled_it():
-    admission = AdmissionController()
+    shedder = LoadShedder()
     for _ in range(IN_FLIGHT_INITIAL):
-        assert admission.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant="crowd")
+        assert shedder.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant="crowd")
     for sample in range(100):
-        admission.record_sample(sample * LOOK_MS * 1_000_000, applied=0, oldest_ns=0)
+        shedder.record_sample(sample * LOOK_MS * 1_000_000, applied=0, oldest_ns=0)
     load = {"in_flight": IN_FLIGHT_MAX, "waiting": 0}
-    assert not admission.try_admit(ACQUIRE, **load, tenant="crowd")
-    assert all(admission.try_admit(ACQUIRE, **load, tenant="other") for _ in range(100))
+    assert not shedder.try_admit(ACQUIRE, **load, tenant="crowd")
+    assert all(shedder.try_admit(ACQUIRE, **load, tenant="other") for _ in range(100))
 
 
 @pytest.mark.parametrize("applied_per_sample", [0, 1], ids=["idle", "advancing"])
 def test_node_with_full_queues_forgets_a_short_burst_within_two_seconds(applied_per_sample):
-    admission = AdmissionController()
+    shedder = LoadShedder()
     for _ in range(100):
-        assert admission.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant="other")
+        assert shedder.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant="other")
     for sample in range(2_000 // LOOK_MS):
         now_ns = sample * LOOK_MS * 1_000_000
         oldest_ns = now_ns if applied_per_sample else None
-        admission.record_sample(now_ns, applied=sample * applied_per_sample, oldest_ns=oldest_ns)
-    assert admission.try_admit(ACQUIRE, in_flight=0, waiting=WAITING_MAX - 1, tenant="crowd")
-    assert admission.try_admit(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="other")
+        shedder.record_sample(now_ns, applied=sample * applied_per_sample, oldest_ns=oldest_ns)
+    assert shedder.try_admit(ACQUIRE, in_flight=0, waiting=WAITING_MAX - 1, tenant="crowd")
+    assert shedder.try_admit(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="other")
 
 
 def test_tenant_that_has_left_no_longer_reduces_the_share_of_the_others():
-    admission = AdmissionController()
-    assert admission.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant="gone")
-    admission.record_sample(0, applied=1, oldest_ns=None)
+    shedder = LoadShedder()
+    assert shedder.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant="gone")
+    shedder.record_sample(0, applied=1, oldest_ns=None)
     for tenant in ["crowd"] * 80 + ["other"] * 20:
-        assert admission.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant=tenant)
-    assert admission.try_admit(ACQUIRE, in_flight=IN_FLIGHT_MAX, waiting=0, tenant="other")
+        assert shedder.try_admit(ACQUIRE, in_flight=0, waiting=0, tenant=tenant)
+    assert shedder.try_admit(ACQUIRE, in_flight=IN_FLIGHT_MAX, waiting=0, tenant="other")
 
 
 def test_redis_release_is_admitted_when_acquire_is_refused(watched: Watched) -> None:
     release, acquire = RedisWrite("k", None), RedisWrite("l", b"me")
     admitted = [
-        watched.admission.try_admit(RedisTransaction(writes), in_flight=IN_FLIGHT_MAX, waiting=0)
+        watched.shedder.try_admit(RedisTransaction(writes), in_flight=IN_FLIGHT_MAX, waiting=0)
         for writes in ((release,), (release, acquire))
     ]
     assert admitted == [True, False]

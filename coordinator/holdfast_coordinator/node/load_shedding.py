@@ -1,4 +1,4 @@
-"""Admission control: limits the operations in flight and schedules the retries of rejected callers.
+"""Load shedding: limits the operations in flight and schedules the retries of rejected callers.
 
 The node is overloaded when its oldest operation has been in flight for over `QUEUE_MS_MAX` although the log advances.
 It then admits only what it can complete in that time, and raises the limit again while the queue is short.
@@ -10,7 +10,7 @@ served already fill the capacity.
 Releases and renewals have an extra allowance: a rejected release prolongs other callers' waits, and a rejected renewal
 loses a healthy session.
 
-A full node still admits a tenant (an authenticated identity) that is below its share of the recent admissions, and each
+A full node still admits a tenant (an authenticated identity) that is below its share of the recently admitted operations, and each
 tenant has its own retry schedule. Waiters admitted long ago count towards no share; only a quota limits them per tenant.
 
 The node supplies the time and a load sample four times a second.
@@ -55,7 +55,7 @@ WAITING_MAX: Final = 50_000
 """The maximum number of acquires from this node's callers that may be queued for locks."""
 
 QUEUE_MS_MAX: Final = 500
-"""The latency from admission to apply above which the node counts as overloaded.
+"""The latency from submission to apply above which the node counts as overloaded.
 
 It is well below a client's timeout per try (3 s), so that clients do not retry completed requests.
 """
@@ -111,7 +111,7 @@ def _has_priority(operation: Operation) -> bool:
     return isinstance(operation, PRIORITY_OPERATIONS)
 
 
-class AdmissionController:
+class LoadShedder:
     """The adaptive limiter that decides which operations a node accepts under load."""
 
     def __init__(self) -> None:
@@ -122,7 +122,7 @@ class AdmissionController:
         self._samples_since_rejection = OVERLOAD_COOLDOWN_SAMPLES
         self._last_retry_ns: dict[str, int] = {}
         """The latest future retry time assigned to each tenant, in nanoseconds."""
-        self._recent_admissions: Counter[str] = Counter()
+        self._recently_admitted: Counter[str] = Counter()
         """The number of recently admitted operations per tenant, halved at each load sample unless the log has stalled."""
         self._throughput_samples: deque[tuple[int, int]] = deque(
             maxlen=THROUGHPUT_WINDOW_SAMPLES + 1
@@ -139,7 +139,7 @@ class AdmissionController:
             _has_priority(operation) and in_flight < IN_FLIGHT_MAX + PRIORITY_IN_FLIGHT_MAX
         )
         if is_admitted:
-            self._recent_admissions[tenant] += 1
+            self._recently_admitted[tenant] += 1
         return is_admitted
 
     def has_capacity(self, in_flight: int, waiting: int, tenant: str | None = None) -> bool:
@@ -152,11 +152,11 @@ class AdmissionController:
         return self._is_below_half_fair_share(tenant)
 
     def _is_below_half_fair_share(self, tenant: str) -> bool:
-        """Return whether a tenant had less than half of an equal share of recent admissions.
+        """Return whether a tenant had less than half of an equal share of the recently admitted operations.
 
         This lets a tenant acquire a free key while another floods the node.
         """
-        recent = self._recent_admissions
+        recent = self._recently_admitted
         tenants = len(recent) + (tenant not in recent)
         return recent[tenant] * 2 * tenants < recent.total()
 
@@ -175,7 +175,7 @@ class AdmissionController:
     def record_sample(self, now_ns: int, *, applied: int, oldest_ns: int | None) -> None:
         """Adjust the in-flight limit and the retry rate from a load sample.
 
-        `applied` is the total number of applied operations, and `oldest_ns` the admission time of the oldest unapplied
+        `applied` is the total number of applied operations, and `oldest_ns` the submission time of the oldest unapplied
         one.
         """
         self._last_retry_ns = {
@@ -183,8 +183,8 @@ class AdmissionController:
         }
         # A stalled node admits almost nothing, so decay would make it forget which tenant filled it.
         if not self._is_stalled(applied, oldest_ns):
-            self._recent_admissions = Counter(
-                {name: count // 2 for name, count in self._recent_admissions.items() if count > 1}
+            self._recently_admitted = Counter(
+                {name: count // 2 for name, count in self._recently_admitted.items() if count > 1}
             )
         if self._samples_since_rejection == 0:
             self._retry_rate_fraction = max(RETRY_RATE_FRACTION_MIN, self._retry_rate_fraction / 2)
