@@ -78,14 +78,14 @@ FREEZE_PROGRESS_RANGE: Final = (0.05, 0.15)
 """The range from which to draw the share of charges booked before a worker is frozen. It is low, because a freeze takes seconds."""
 
 LEADER_KILL_PROGRESS_RANGE: Final = (0.2, 0.55)
-"""The range from which to draw the share of messages that are settled before the leader is killed."""
+"""The range from which to draw the share of messages that are acknowledged before the leader is killed."""
 
 LEADER_DOWN_SECONDS: Final = 3.0
 POLL_INTERVAL_SECONDS: Final = 0.25
 STATUS_TIMEOUT_SECONDS: Final = 1.0
 
 STALL_SECONDS_MAX: Final = 60.0
-"""Time without a settled message after which the demo fails instead of hanging."""
+"""Time without an acknowledged message after which the demo fails instead of hanging."""
 
 FOLLOW_UP_SECONDS_MAX: Final = 45.0
 """How long the demo waits for progress after the last message. Keys that are then in doubt or pending fail the run."""
@@ -349,7 +349,7 @@ class DemoDirector:
             may_be_booked = (
                 self._follow_ups.may_book_more
                 or collect in self._done["collect"]
-                or self._queue.count_unsettled(collect)
+                or self._queue.count_unacknowledged(collect)
             )
             has_bounced = order.payment in self._follow_ups.bounced
             return has_bounced or order.payment not in self._collectable or not may_be_booked
@@ -368,8 +368,8 @@ class DemoDirector:
         return True
 
     def _record_queue_change(self) -> None:
-        if self._queue.settled > self.state.settled:
-            self.state.settled, self._last_progress = self._queue.settled, self._now()
+        if self._queue.acknowledged > self.state.acknowledged:
+            self.state.acknowledged, self._last_progress = self._queue.acknowledged, self._now()
         self._notify_queue_changed()
 
     def _handle_worker_exit(self, worker: WorkerProcess) -> None:
@@ -516,7 +516,7 @@ class DemoDirector:
         frozen = self.state.frozen
         is_written = frozen is not None and frozen.late_write is not None
         may_be_killed = is_written or self._queue.is_done or not self._plan.has_ui
-        return self._queue.settled >= self._kill_at and may_be_killed
+        return self._queue.acknowledged >= self._kill_at and may_be_killed
 
     async def _kill_and_restart_the_leader(self) -> None:
         await self._wait_until(self._is_leader_kill_due)
@@ -550,8 +550,8 @@ class DemoDirector:
                     self._update_node_status(name, statuses.get(self._cluster.url(name)))
                 frozen = self.state.frozen
                 key = frozen.lock_key if frozen is not None and frozen.late_write is None else None
-                waiting = sum(map(self._queue.count_unsettled, self._waiting_refunds))
-                needs_grant = self.state.settled + waiting < self.state.messages
+                waiting = sum(map(self._queue.count_unacknowledged, self._waiting_refunds))
+                needs_grant = self.state.acknowledged + waiting < self.state.messages
                 is_pending = needs_grant and self._queue.has_other_lock_keys(key)
                 self.state.gaps.set_work_pending(is_pending, self._now())
                 self._on_change(self.state)

@@ -102,7 +102,7 @@ class DemoState:
     already_done: int = 0
     """The number of duplicates answered from a stored result, without a lock or a ledger lookup."""
     stale_writes: int = 0
-    settled: int = 0
+    acknowledged: int = 0
     redelivered: int = 0
     rejected: int = 0
     faults: Counter[tuple[Step, Fault]] = field(default_factory=Counter)

@@ -45,14 +45,14 @@ def test_unacked_message_is_redelivered_first_after_visibility_timeout(queue: Me
     assert not queue.ack(old.number, 5.1)
     assert not queue.is_done
     assert queue.ack(again.number, 5.2)
-    assert (queue.settled, queue.redelivered) == (1, 1)
+    assert (queue.acknowledged, queue.redelivered) == (1, 1)
 
 
 def test_ack_after_visibility_timeout_is_rejected(queue: MessageQueue) -> None:
     delivery = queue.take_next_delivery("w", 0.0)
     assert delivery is not None
     assert not queue.ack(delivery.number, 5.0)
-    assert queue.settled == 0
+    assert queue.acknowledged == 0
 
 
 def test_requeued_message_is_redelivered_after_delay(queue: MessageQueue) -> None:
@@ -88,18 +88,18 @@ def test_dead_lettered_message_counts_as_finished_and_keeps_its_rejection_reason
     assert queue.dead_letter(delivery.number, 0.0, "nothing to refund")
     assert not queue.dead_letter(delivery.number, 0.0, "again")
     assert queue.rejected == {delivery.index: "nothing to refund"}
-    assert queue.settled == 1
+    assert queue.acknowledged == 1
 
 
 def test_queue_reports_which_orders_and_lock_keys_still_have_unacked_messages() -> None:
     queue = MessageQueue([message(1), message(1), message(2, "other")], visibility_seconds=5.0)
-    assert queue.count_unsettled(message(1).order) == 2
+    assert queue.count_unacknowledged(message(1).order) == 2
     assert queue.has_other_lock_keys("customers/other")
     for _ in range(2):
         delivery = queue.take_next_delivery("w", 0.0)
         assert delivery is not None
         queue.ack(delivery.number, 0.0)
-    assert queue.count_unsettled(message(1).order) == 0
+    assert queue.count_unacknowledged(message(1).order) == 0
     assert not queue.has_other_lock_keys("customers/other")
     assert queue.has_other_lock_keys(None)
 
@@ -110,7 +110,7 @@ def test_every_message_is_acked_exactly_once_under_random_worker_faults(
 ) -> None:
     rng = random.Random(seed)  # noqa: S311 - a schedule
     queue = MessageQueue([message(number) for number in range(size)], visibility_seconds=2.0)
-    now, held, settled = 0.0, [], []
+    now, held, acknowledged = 0.0, [], []
     for step in range(2000):
         if queue.is_done:
             break
@@ -123,13 +123,13 @@ def test_every_message_is_acked_exactly_once_under_random_worker_faults(
         delivery = held.pop(rng.randrange(len(held)))
         fate = rng.random() if step < 1000 else 0.0
         if fate < 0.4:
-            settled += [delivery.index] * queue.ack(delivery.number, now)
+            acknowledged += [delivery.index] * queue.ack(delivery.number, now)
         elif fate < 0.6:
             queue.requeue_with_delay(delivery.number, now, rng.random())
         elif fate < 0.7:
             queue.requeue_from_worker(rng.choice("ab"), now)
     assert queue.is_done
-    assert sorted(settled) == list(range(size))
+    assert sorted(acknowledged) == list(range(size))
 
 
 def test_webhook_is_delivered_first_and_again_but_not_counted_as_a_message(queue):
@@ -139,7 +139,7 @@ def test_webhook_is_delivered_first_and_again_but_not_counted_as_a_message(queue
     again = queue.take_next_delivery("w", 5.0)
     assert (again.message, queue.has_webhooks) == (webhook, True)
     assert queue.ack(again.number, 5.0)
-    assert (queue.has_webhooks, queue.settled, queue.redelivered) == (False, 0, 0)
+    assert (queue.has_webhooks, queue.acknowledged, queue.redelivered) == (False, 0, 0)
 
 
 @pytest.mark.parametrize(("to_back", "first"), [(False, 1), (True, 2)])

@@ -31,7 +31,9 @@ def judge(messages, provider, ledger, in_doubt=(), declined=(), **changes):
     keys = {each.order.key for each in in_doubt}
     statement = ProviderStatement(as_entries(provider), list(declined))
     findings = reconcile(messages, statement, as_entries(ledger), keys)
-    state = DemoState({}, {}, 1, settled=1, leader_killed="n1", leader_back=True, frozen=FROZEN)
+    state = DemoState(
+        {}, {}, 1, acknowledged=1, leader_killed="n1", leader_back=True, frozen=FROZEN
+    )
     return Summary(replace(state, **changes), findings, True, statement, 0, len(keys))
 
 
@@ -101,7 +103,7 @@ def test_demo_fails_if_a_key_that_belongs_to_no_order_stays_in_doubt():
 @pytest.mark.parametrize(
     ("change", "broken"),
     [
-        ({"settled": 0}, "no message is left over"),
+        ({"acknowledged": 0}, "no message is left over"),
         ({"leader_back": False}, "the leader was killed, and came back"),
         ({"frozen": replace(FROZEN, overtaken_by=None)}, "a frozen worker was overtaken"),
         ({"frozen": replace(FROZEN, late_write="died")}, "its late write was refused as stale"),

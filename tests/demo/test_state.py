@@ -20,7 +20,7 @@ def a_good_scene(messages: int) -> DemoState:
         {f"w{number}": WorkerRow() for number in range(1, 15)},
         messages,
         stale_writes=1,
-        settled=messages,
+        acknowledged=messages,
         leader_killed="n1",
         leader_back=True,
         frozen=frozen,

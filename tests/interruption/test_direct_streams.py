@@ -242,7 +242,7 @@ def test_signal_handler_exception_is_not_mistaken_for_socket_error(cluster, hf, 
 def test_a_signal_handler_can_lock_at_any_step(cluster, hf):
     for _ in at_every_step(lambda step: cycle(hf, f"k{step}"), lambda _: cycle(hf, "handler")):
         assert cluster.keys_in_use() == set()
-    assert not hf._thread.core.sessions._shared.ids.unsettled
+    assert not hf._thread.core.sessions._shared.ids.unfinished
 
 
 @pytest.mark.parametrize("change", ["end", "retire"])

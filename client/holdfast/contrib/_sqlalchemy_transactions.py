@@ -189,7 +189,7 @@ def _list_uncommitted(session: Session) -> list[Connection]:
 def _find_write_since(session: Session, position: int, *, may_await: bool = False) -> Write | None:
     """Return an uncommitted write that the session has made since `position`, or None.
 
-    The database is asked only if no statement's text settles that, and through an asynchronous connection only with `may_await`.
+    The database is asked only if no statement's text decides that, and through an asynchronous connection only with `may_await`.
     """
     connections = _list_uncommitted(session)
     writes = [find_watch(each).last_write for each in connections]

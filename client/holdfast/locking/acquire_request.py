@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 RETAINED_OUTCOMES_MAX: Final = 4096
 """The number of outcomes that one long wait may force the cluster to retain before the session is retired.
 
-The cluster keeps the outcome of each request id until the client reports it, and all lower ones, as *settled*. The number is
+The cluster keeps the outcome of each request id until the client reports it, and all lower ones, in `settled`. The number is
 well below a node's limit for a session.
 """
 
@@ -144,7 +144,7 @@ class AcquireRequest(msgspec.Struct, eq=False):
         self, ends: WaitEnds, first: FirstTry | None
     ) -> GrantResponse | Response | Lapse:
         request_id = self.hold.request_id
-        if request_id - self.session.ids.settled_before(request_id) >= RETAINED_OUTCOMES_MAX:
+        if request_id - self.session.ids.finished_before(request_id) >= RETAINED_OUTCOMES_MAX:
             self.session.stop_accepting_acquires()
         try:
             final = await self._send_until_answered(ends, first)
@@ -209,7 +209,7 @@ class AcquireRequest(msgspec.Struct, eq=False):
         """Build the request for a first try on a stream, or return None if it needs the general path."""
         call = self.call
         request_id = self.hold.request_id
-        settled = self.session.ids.settled_before(request_id)
+        settled = self.session.ids.finished_before(request_id)
         if request_id - settled >= RETAINED_OUTCOMES_MAX:
             return None  # `_send_with_retries` retires the session
         wait_ms = capped_wait_ms(wait) if wait > 0.0 else 0
@@ -227,7 +227,7 @@ class AcquireRequest(msgspec.Struct, eq=False):
             session=self.session.id,
             request_id=self.hold.request_id,
             wait_ms=wait_ms,
-            settled=self.session.ids.settled_before(self.hold.request_id) or None,
+            settled=self.session.ids.finished_before(self.hold.request_id) or None,
             context=self.caller_name,
             **self.call.options.body(),
         )

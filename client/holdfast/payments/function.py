@@ -184,7 +184,7 @@ def register_outcomes() -> None:
 
 
 def _build_outcome(kind: type, fields: dict[str, Any]) -> Any:
-    if "check_after" in fields:  # its unit is settled
+    if "check_after" in fields:  # its unit is known
         return kind(fields["check_after"])
     return kind(**fields)
 

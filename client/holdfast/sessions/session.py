@@ -228,7 +228,7 @@ class Session:
         """Record the grant of `hold`. Return False if the acquire was withdrawn first. Thread-safe, and safe to repeat."""
         if not hold.accept():
             return False
-        self.ids.mark_settled(hold.request_id)
+        self.ids.mark_finished(hold.request_id)
         self._registry.add(hold, user)
         return True
 
@@ -324,7 +324,7 @@ class Session:
             self._release_lost_unused_hold(hold, request)
             return
         if request is None or hold not in self._holds:  # nothing is left to send
-            self._settle_and_untrack(hold)
+            self._finish_and_untrack(hold)
             hold.drop_references()
         elif not self._is_being_cleaned_up(hold) and not self.ended.done():
             retrying = self._retry_cleanup(hold, request)
@@ -383,14 +383,14 @@ class Session:
         self._acknowledged_cleanups += 1
         self._is_store_silent = False
         self.end_if_cluster_ended_it(response)
-        self._settle_and_untrack(hold)
+        self._finish_and_untrack(hold)
         hold.drop_references()
 
-    def _settle_and_untrack(self, hold: ClientHold) -> None:
-        """Stop tracking `hold`, and *settle* its request id: the next acquire lets the cluster forget the outcome."""
+    def _finish_and_untrack(self, hold: ClientHold) -> None:
+        """Stop tracking `hold`, and finish its request id: the next acquire lets the cluster forget the outcome."""
         # An ended session may still be sending the cancel. A late acquire must not make the cluster forget that request first.
         if not self.ended.done():
-            self.ids.mark_settled(hold.request_id)
+            self.ids.mark_finished(hold.request_id)
         self._holds.pop(hold, None)
         self._cleaning.pop(hold, None)
         if not self.is_open:
@@ -435,7 +435,7 @@ class Session:
         """Mark `hold` as released and stop tracking it, after the cluster has acknowledged the release or stored the result."""
         if self.begin_release(hold):
             self.forget(hold)
-        self._settle_and_untrack(hold)
+        self._finish_and_untrack(hold)
 
     async def _request_for_hold(
         self,
@@ -489,8 +489,8 @@ class Session:
         So an unknown token is not acknowledged while a request is open: the next renewal reports it again.
         Nor is a token whose release is on its way: the store would forget the force, which that release must learn of.
         """
-        # In this order, because a blocking caller accepts its grant before it settles the request.
-        may_be_in_transit = is_pushed or bool(self.ids.unsettled)
+        # In this order, because a blocking caller accepts its grant before it finishes the request id.
+        may_be_in_transit = is_pushed or bool(self.ids.unfinished)
         by_token = {each.token: each for each in self.active_holds()}
         being_released = {each.token for each in list(self._holds) if each.state == "released"}
         for token in tokens:
@@ -511,7 +511,7 @@ class Session:
         """Mark a lock as lost, notify its holder and stop tracking it, after the cluster has reported that the lock ended."""
         if self._revoke(hold, code, reason):
             log_lost_locks([hold], reason)
-        self._settle_and_untrack(hold)
+        self._finish_and_untrack(hold)
 
     def _revoke(self, hold: ClientHold, code: LossCode, reason: str) -> bool:
         """Mark a lock as lost. If the application held it, stop the `with` block, run the `on_lost` callbacks and return True.

@@ -167,7 +167,7 @@ class Database:
         except Exception as error:
             raise self._translate(error) from error
 
-    def settle(self) -> None:
+    def flush_and_wait(self) -> None:
         """Flush pending writes, and wait for RocksDB's compactions to finish. A compaction may detect corruption."""
         self.flush()
         self._wait_for_compactions()
@@ -181,7 +181,7 @@ class Database:
         """Close the database. A writer first syncs its changes and finishes the compactions that they cause."""
         try:
             if self._is_writable:
-                self.settle()
+                self.flush_and_wait()
                 self._rocks.close()
         except Exception as error:
             raise self._translate(error) from error

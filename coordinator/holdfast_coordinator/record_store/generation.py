@@ -119,7 +119,7 @@ class StoreGeneration:
         if self._history is not None:
             try:
                 archive_events(self._history, update, parameters)
-                self._history.settle()
+                self._history.flush_and_wait()
             except StoreDamaged as error:
                 damage = str(error)
                 self._abandon_history()

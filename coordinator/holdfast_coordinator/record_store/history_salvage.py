@@ -123,7 +123,7 @@ def _fill_database(
         database = Database(path, "history", writable=True)
         try:
             _Salvage(database, sources, old, parameters, base_index).run(update)
-            database.settle()
+            database.flush_and_wait()
         except StoreDamaged:
             database.abandon()
             raise

@@ -64,9 +64,9 @@ class MessageQueue:
         self._delivery_counts: Counter[int] = Counter()
         self.deliveries = 0
         """The number of the latest delivery."""
-        self._unsettled_by_key = Counter(message.lock_key for message in self._messages)
+        self._unacknowledged_by_key = Counter(message.lock_key for message in self._messages)
         self._open_orders = Counter(message.order for message in self._messages)
-        self.settled = 0
+        self.acknowledged = 0
         self.redelivered = 0
         """The number of redeliveries so far."""
         self.rejected: dict[int, str] = {}
@@ -75,7 +75,7 @@ class MessageQueue:
     @property
     def is_done(self) -> bool:
         """Whether every message has been acknowledged or rejected."""
-        return self.settled == len(self._messages)
+        return self.acknowledged == len(self._messages)
 
     @property
     def has_webhooks(self) -> bool:
@@ -113,8 +113,8 @@ class MessageQueue:
             return False
         task = lease.delivery.message
         if isinstance(task, Message):
-            self.settled += 1
-            self._unsettled_by_key[task.lock_key] -= 1
+            self.acknowledged += 1
+            self._unacknowledged_by_key[task.lock_key] -= 1
             self._open_orders[task.order] -= 1
         else:
             del self._added[lease.delivery.index]
@@ -153,13 +153,13 @@ class MessageQueue:
             times.append(self._delayed[0][0])
         return min(times, default=None)
 
-    def count_unsettled(self, order: Order) -> int:
-        """Count the unsettled messages that ask for this order."""
+    def count_unacknowledged(self, order: Order) -> int:
+        """Count the unacknowledged messages that ask for this order."""
         return self._open_orders[order]
 
     def has_other_lock_keys(self, lock_key: str | None) -> bool:
-        """Return whether any unsettled message has a lock key other than `lock_key`."""
-        return len(self._messages) - self.settled > self._unsettled_by_key[lock_key or ""]
+        """Return whether any unacknowledged message has a lock key other than `lock_key`."""
+        return len(self._messages) - self.acknowledged > self._unacknowledged_by_key[lock_key or ""]
 
     def _requeue_expired(self, now: float) -> None:
         """Requeue the messages whose delay or visibility timeout has expired: at the front, unless `to_back` was requested."""

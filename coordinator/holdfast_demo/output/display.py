@@ -32,7 +32,7 @@ STYLES: Final = {
 }
 
 MESSAGES_PER_PROGRESS_LINE: Final = 50
-"""Number of settled messages between progress lines when the output is not a terminal."""
+"""Number of acknowledged messages between progress lines when the output is not a terminal."""
 
 WORKER_ROWS_MAX: Final = 8
 """Maximum worker rows, so that the event log still fits on an 80 by 24 terminal."""
@@ -75,15 +75,15 @@ class ProgressDisplay:
         for line in list(state.events)[max(0, len(state.events) - new) :] if new else []:
             self.print_line(line)
         self._events_shown = state.event_count
-        if state.settled >= self._next_progress:
+        if state.acknowledged >= self._next_progress:
             self.print_line(_format_progress(state))
-            lines_due = state.settled // MESSAGES_PER_PROGRESS_LINE
+            lines_due = state.acknowledged // MESSAGES_PER_PROGRESS_LINE
             self._next_progress = (lines_due + 1) * MESSAGES_PER_PROGRESS_LINE
 
 
 def _format_progress(state: DemoState) -> str:
     return (
-        f"{state.settled}/{state.messages} messages settled, {state.captured} orders done, "
+        f"{state.acknowledged}/{state.messages} messages settled, {state.captured} orders done, "
         f"{state.faults.total()} faults"
     )
 
@@ -115,7 +115,7 @@ def render(state: DemoState) -> RenderableType:
     both.add_row(nodes, workers)
     bar = Table.grid(padding=(0, 1))
     bar.add_row(
-        ProgressBar(total=max(1, state.messages), completed=state.settled, width=16),
+        ProgressBar(total=max(1, state.messages), completed=state.acknowledged, width=16),
         Text(_format_progress(state)),
     )
     story = Group(*(Text(line, style=_event_style(line)) for line in state.events))

@@ -64,7 +64,7 @@ class Summary:
             "no key stays in doubt or pending": not self.open_keys,
             "provider and ledger agree to the cent": agree,
             "each order happened once or was refused": not (self.violations or self.in_doubt),
-            "no message is left over": state.settled == state.messages,
+            "no message is left over": state.acknowledged == state.messages,
             "the leader was killed, and came back": state.leader_back,
             "a frozen worker was overtaken": overtaken,
             "its late write was refused as stale": refused,

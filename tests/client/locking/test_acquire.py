@@ -322,7 +322,7 @@ async def test_a_cancelled_waiter_leaves_the_queue(kit: Any) -> None:
     with pytest.raises(asyncio.CancelledError):
         await asking
     await until(lambda: not kit.cluster.waiters)
-    await until(lambda: not client._core.sessions._shared.ids.unsettled)
+    await until(lambda: not client._core.sessions._shared.ids.unfinished)
 
 
 async def test_cancelled_acquire_leaks_no_lock(kit: Any, step: Any) -> None:
@@ -374,9 +374,9 @@ async def test_withdrawal_is_retried_after_transient_refusal(
         await asking
     await until(lambda: kit.cluster.calls("locks/cancel"))
     session = client._core.sessions._shared
-    await kit.drive(lambda: "k" not in kit.cluster.holds or not session.ids.unsettled)
+    await kit.drive(lambda: "k" not in kit.cluster.holds or not session.ids.unfinished)
     assert "k" not in kit.cluster.holds
-    await kit.drive(lambda: not session.ids.unsettled)
+    await kit.drive(lambda: not session.ids.unfinished)
 
 
 async def test_reacquire_succeeds_when_it_arrives_before_the_clients_own_delayed_release(

@@ -134,7 +134,7 @@ async def left_nothing(
     assert len(hf._core.holds) == 0
     shared = hf._core.sessions._shared
     assert shared is not None
-    assert not shared.ids.unsettled, f"a request stayed unsettled after turn {turn}"
+    assert not shared.ids.unfinished, f"a request stayed unfinished after turn {turn}"
     assert len(hf._core.sessions) == 1, f"a session stayed behind after turn {turn}"
 
 

@@ -194,15 +194,15 @@ def test_request_id_is_not_settled_wherever_another_thread_interrupts_its_alloca
 
     def run_other_request(*_):
         ids.allocate_for(other := SimpleNamespace())
-        settled.append(ids.settled_before(other.request_id))
-        ids.mark_settled(other.request_id)
+        settled.append(ids.finished_before(other.request_id))
+        ids.mark_finished(other.request_id)
         return run_other_request
 
     outer = sys.gettrace()
     sys.settrace(run_other_request)
     ids.allocate_for(own)
     sys.settrace(outer)
-    assert list(ids.unsettled) == [own.request_id]
+    assert list(ids.unfinished) == [own.request_id]
     assert max(settled) == own.request_id - 1
 
 

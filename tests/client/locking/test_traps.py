@@ -488,7 +488,7 @@ class TestCost:
         session = hf._core.sessions._shared
         assert session is not None
         assert (len(hf._core.holds), len(hf._core.holds._holds), len(session._holds)) == (0, 0, 0)
-        assert not session.ids.unsettled
+        assert not session.ids.unfinished
         assert not any(each.done() for each in session._background._tasks)
         assert len(session._background._tasks) == 2  # the renewer and the watcher
 

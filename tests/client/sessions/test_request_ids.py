@@ -21,24 +21,24 @@ def allocate(ids):
 def test_acknowledged_id_watermark_advances_only_when_the_oldest_request_finishes():
     ids = RequestIdAllocator()
     assert [allocate(ids) for _ in range(5)] == [1, 2, 3, 4, 5]
-    ids.mark_settled(2)
-    ids.mark_settled(4)
-    assert (ids.settled_before(5), list(ids.unsettled)) == (0, [1, 3, 5])
-    ids.mark_settled(1)
-    assert ids.settled_before(5) == 2
-    ids.mark_settled(3)
-    ids.mark_settled(3)
-    assert (ids.settled_before(5), list(ids.unsettled)) == (4, [5])
+    ids.mark_finished(2)
+    ids.mark_finished(4)
+    assert (ids.finished_before(5), list(ids.unfinished)) == (0, [1, 3, 5])
+    ids.mark_finished(1)
+    assert ids.finished_before(5) == 2
+    ids.mark_finished(3)
+    ids.mark_finished(3)
+    assert (ids.finished_before(5), list(ids.unfinished)) == (4, [5])
 
 
 @given(st.lists(st.integers(1, 9)))
 def test_acknowledged_id_watermark_is_one_below_the_lowest_pending_request_id(order):
     ids = RequestIdAllocator()
-    unsettled = {allocate(ids) for _ in range(10)}
+    unfinished = {allocate(ids) for _ in range(10)}
     for request_id in order:
-        ids.mark_settled(request_id)
-        unsettled.discard(request_id)
-        assert {ids.settled_before(each) for each in unsettled} == {min(unsettled) - 1}
+        ids.mark_finished(request_id)
+        unfinished.discard(request_id)
+        assert {ids.finished_before(each) for each in unfinished} == {min(unfinished) - 1}
 
 
 def test_concurrent_threads_get_unique_ids_and_watermark_stays_below_pending_ids():
@@ -48,9 +48,9 @@ def test_concurrent_threads_get_unique_ids_and_watermark_stays_below_pending_ids
         seen = []
         for _ in range(3_000):
             request_id = allocate(ids)
-            mark = ids.settled_before(request_id)
-            assert min(ids.unsettled) > mark
-            ids.mark_settled(request_id)
+            mark = ids.finished_before(request_id)
+            assert min(ids.unfinished) > mark
+            ids.mark_finished(request_id)
             seen.append(request_id)
         return seen
 

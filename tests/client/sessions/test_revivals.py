@@ -72,7 +72,7 @@ class World:
             self.finish(request)
         elif request.request_id in granted:
             request.token = granted[request.request_id]
-            self.ids.mark_settled(request.request_id)
+            self.ids.mark_finished(request.request_id)
         else:
             self.drawn += 1
             self.state.waits.pop(request.request_id, None)
@@ -89,7 +89,7 @@ class World:
         self.state.holds = {
             token: each for token, each in holds.items() if each != request.request_id
         }
-        self.ids.mark_settled(request.request_id)
+        self.ids.mark_finished(request.request_id)
         del self.tracked[request]
 
     def list_leftovers(self):
@@ -105,7 +105,7 @@ class World:
 
     async def send_once(self, endpoint, request, *, seconds):
         self.asked.append(request)
-        stored = self.ids.unsettled
+        stored = self.ids.unfinished
         claims = Claims(
             [
                 HoldClaim("k", stored.get(each), token)
@@ -120,7 +120,7 @@ class World:
 
     async def end_claim(self, request, rank):
         if isinstance(request, DropWaitBody):
-            is_in_use = self.state.waits.pop(request.number, None) in self.ids.unsettled
+            is_in_use = self.state.waits.pop(request.number, None) in self.ids.unfinished
         else:
             request_id = self.state.holds.pop(request.token, None)
             is_in_use = request_id in {each.request_id for each in self.tracked}

@@ -65,7 +65,7 @@ class _Diagnosis(NamedTuple):
     """The findings of `holdfast doctor`. The other fields are extra details for `--json`, and are None if unknown."""
 
     findings: list[Finding]
-    unsettled: doubts.Doubts | None = None
+    open_keys: doubts.Doubts | None = None
     verified: list[holdfast.VerificationPeriod] | None = None
     reconciling: ReconcilerSummary | None = None
 
@@ -101,7 +101,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
       69  no node responded
     """
     is_store = find_store_kind(endpoints) in SQL_STORES
-    findings, unsettled, verified, reconciling = run_coroutine_or_exit(
+    findings, open_keys, verified, reconciling = run_coroutine_or_exit(
         _diagnose_store(endpoints) if is_store else _poll_and_diagnose(endpoints, seconds)
     )
     if data_dir is not None:
@@ -111,13 +111,13 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
         print_json(
             {
                 "findings": listed,
-                "doubts": unsettled and unsettled.to_json(),
+                "doubts": open_keys and open_keys.to_json(),
                 "periods": verified and [periods.period_to_json(each) for each in verified],
                 "reconcilers": reconciling and reconcilers.summary_to_json(reconciling),
             }
         )
     else:
-        keys = [] if unsettled is None else [each.key for each in unsettled.oldest]
+        keys = [] if open_keys is None else [each.key for each in open_keys.oldest]
         for finding in findings:
             _print_finding(finding, keys)
     if any((each.check, each.severity, each.nodes) == ("answers", "bad", ()) for each in findings):
@@ -142,7 +142,7 @@ async def _diagnose_store(endpoints: str) -> _Diagnosis:
         except holdfast.Unreachable as error:
             advice = "check --endpoints and that the database is running"
             return _Diagnosis([Finding("answers", "bad", (), str(error), advice)])
-        unsettled = await doubts.read_store_doubts(client)
+        open_keys = await doubts.read_store_doubts(client)
         findings, verified = await periods.check_periods(client)
         of_reconcilers, reconciling = await reconcilers.check_store(client)
     findings.insert(0, Finding("answers", "ok", (), "the store responded"))
@@ -150,10 +150,10 @@ async def _diagnose_store(endpoints: str) -> _Diagnosis:
         seen = "the procedure holdfast_origin of release 0.3.0 can break `mysqldump --routines`, restores and DROP USER"
         advice = "once no worker of that release is left, run: DROP PROCEDURE holdfast_origin"
         findings.append(Finding("procedure", "warning", (), seen, advice))
-    if unsettled is not None:
-        findings.append(doubts.build_finding(unsettled, reconciling))
+    if open_keys is not None:
+        findings.append(doubts.build_finding(open_keys, reconciling))
     findings = diagnosis.sort_by_severity(findings + of_reconcilers)
-    return _Diagnosis(findings, unsettled, verified, reconciling)
+    return _Diagnosis(findings, open_keys, verified, reconciling)
 
 
 async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
@@ -164,18 +164,18 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
             first = await _poll(client)
         await asyncio.sleep(seconds)
         second = await _poll(client)
-        unsettled = await doubts.read_cluster_doubts(client, second)
+        open_keys = await doubts.read_cluster_doubts(client, second)
         of_periods, verified = (
             await periods.check_periods(client) if has_leader(second) else ([], None)
         )
     now = datetime.now(UTC)  # certificate expiry is in wall-clock time
     findings = diagnosis.diagnose(first, second, now_ms=int(now.timestamp() * 1000))
-    if unsettled is not None:
-        named = doubts.build_finding(unsettled, reconcilers.find_reported_summary(second))
+    if open_keys is not None:
+        named = doubts.build_finding(open_keys, reconcilers.find_reported_summary(second))
         findings = [named if each.check == doubts.CHECK else each for each in findings]
     findings = [*explain_stalls(findings, second), *await _check_http_addresses(second)]
     findings = diagnosis.sort_by_severity(findings + of_periods)
-    return _Diagnosis(findings, unsettled, verified, reconcilers.find_reported_summary(second))
+    return _Diagnosis(findings, open_keys, verified, reconcilers.find_reported_summary(second))
 
 
 async def _poll(client: holdfast.AsyncClient) -> ClusterPoll:

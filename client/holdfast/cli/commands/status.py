@@ -63,7 +63,7 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
 
         watching = watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)
         raise click.exceptions.Exit(run_coroutine_or_exit(watching))
-    views, unsettled = call_client_or_exit(endpoints, lambda client: _read(client, endpoints))
+    views, open_keys = call_client_or_exit(endpoints, lambda client: _read(client, endpoints))
     responses = {url: view for url, view in views.items() if isinstance(view, holdfast.ClusterInfo)}
     best = max(
         responses.values(),
@@ -72,14 +72,14 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
     )
     is_store = find_store_kind(endpoints) is not None
     if as_json:
-        print_json(_status_json(views, best) | {"doubts": unsettled and unsettled.to_json()})
+        print_json(_status_json(views, best) | {"doubts": open_keys and open_keys.to_json()})
     else:
         if is_store:
             _print_store_status(views)
         else:
             _print_status(views, best)
         _print_errors(views)
-        _print_doubts(unsettled)
+        _print_doubts(open_keys)
     if (denial := denials.find_denial(views)) is not None:
         print_warning(str(denial))
     if best is None and any(_is_refusal(url, view) for url, view in views.items()):
@@ -124,11 +124,11 @@ def _is_refusal(url: str, view: holdfast.ClusterInfo | holdfast.HoldfastError) -
     return isinstance(view, holdfast.NotAllowed) or denials.find_denial({url: view}) is not None
 
 
-def _print_doubts(unsettled: doubts.Doubts | None) -> None:
-    if unsettled is None or unsettled == doubts.Doubts():
+def _print_doubts(open_keys: doubts.Doubts | None) -> None:
+    if open_keys is None or open_keys == doubts.Doubts():
         return
-    finding = doubts.build_finding(unsettled)
-    print_wrapped(finding.seen, whole=[each.key for each in unsettled.oldest])
+    finding = doubts.build_finding(open_keys)
+    print_wrapped(finding.seen, whole=[each.key for each in open_keys.oldest])
     if finding.advice:
         print_advice(finding.advice)
 

@@ -109,11 +109,11 @@ def _decide_on_doubt(
 
 def _overrules_doubt(imported: Closure, present: Closure) -> bool:
     """Return whether `imported` would settle the doubt `present`, open it to attempts, or replace its recorded outcome."""
-    is_settled = imported.result is not None
+    has_result = imported.result is not None
     # No attempt takes over the doubt of a plain lock, because `recover` knows nothing of its work. A digest would allow that.
     gains_digest = imported.digest is not None and present.digest is None
     both_have_notes = bool(imported.note and present.note)
-    return is_settled or gains_digest or (both_have_notes and imported.note != present.note)
+    return has_result or gains_digest or (both_have_notes and imported.note != present.note)
 
 
 def _merge_progress(present: DoubtDetails, offered: DoubtDetails) -> DoubtDetails:

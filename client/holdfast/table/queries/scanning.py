@@ -67,12 +67,14 @@ def closed_key_filter(by: ClosedBy | Due | None) -> KeyFilter:
             return classify_open_key(closure, state.cluster_time_ms) in groups
         return by in (None, classify_closed_key(state, closure)) or by == closure.by == "done"
 
-    def list_unsettled(state: State) -> list[str]:
+    def list_closed_keys(state: State) -> list[str]:
         return [*state.closures, *state.recoveries]
 
     if by not in (None, "done", "declined"):
-        return KeyFilter(list_unsettled, has, groups=groups)
-    return KeyFilter(lambda state: list_unsettled(state) + state.records.changed_keys(), has, True)
+        return KeyFilter(list_closed_keys, has, groups=groups)
+    return KeyFilter(
+        lambda state: list_closed_keys(state) + state.records.changed_keys(), has, True
+    )
 
 
 class KeyPageScan:

@@ -137,9 +137,9 @@ class Story:
 
     async def finish(self) -> None:
         """Redeliver and settle the payment without faults, and raise `UnsafeHandler` if the payment still does not finish."""
-        if not self._is_settled() or self.delivery.has_injected:
+        if not self._has_ended() or self.delivery.has_injected:
             await self.play(Move("call", SOON))
-        if self._is_settled():
+        if self._has_ended():
             ending = (self.key_state, len(self.charges), len(self.sends) > 0, len(self._later))
             if ending in self._shop.endings:
                 return
@@ -156,7 +156,7 @@ class Story:
         await self._worker.end_transactions(commits=False)
         return self._found
 
-    def _is_settled(self) -> bool:
+    def _has_ended(self) -> bool:
         """Return whether the key is done or declined, with no delayed request, provider update or record loss outstanding."""
         is_unsure = self._has_news or self._is_lost or self.late_request is not None
         return self.key_state in ("done", "declined") and not is_unsure

@@ -3,11 +3,11 @@
 //
 //     open --- retire() ---> retired: takes no new acquire --- once idle ---> closed
 //
-// A session is *idle* if it has no hold and no unsettled acquire. One that stays idle retires itself. At any point the lease
+// A session is *idle* if it has no hold and no unfinished acquire. One that stays idle retires itself. At any point the lease
 // may end instead, which loses all holds.
 //
 // Each acquire has a request id. The cluster stores its outcome under that id, so a repeated request cannot be granted twice.
-// An acquire is *settled* once it is answered or cancelled. Later acquires report that, and the cluster drops the outcome.
+// An acquire is *finished* once it is answered or cancelled. Later acquires report that in `settled`, and the cluster drops the outcome.
 //
 // Invariant: a session is closed only when it has no hold. Otherwise it is left to expire, which tells the next holder of
 // unfinished work.
@@ -38,7 +38,7 @@ import type { Transport } from "./transport.js";
 /** A session without locks or requests is closed after this time, or after its TTL if that is shorter. */
 const IDLE_MS_MAX = 10_000;
 /** The cluster stores 10,000 outcomes of a session, and frees none that follow a waiting acquire. */
-const UNSETTLED_IDS_MAX = 1_000;
+const UNFINISHED_IDS_MAX = 1_000;
 
 /** The result of an acquire whose session, or whose grant, has ended before the caller could get the lock. It may be repeated. */
 export const LAPSED = Symbol("lapsed");
@@ -49,7 +49,7 @@ export class Session implements HoldSession {
   /** The holds by their tokens. */
   readonly #holds = new Map<number, Hold>();
   /** The request ids that may still be sent or cancelled, in ascending order. */
-  readonly #unsettled = new Set<number>();
+  readonly #unfinished = new Set<number>();
   #lastRequestId = 0;
   #idleTimer: NodeJS.Timeout | undefined;
   #isRetired = false;
@@ -81,7 +81,7 @@ export class Session implements HoldSession {
   // Acquiring
 
   acceptsAcquires(): boolean {
-    const isFull = this.#lastRequestId - this.#findSettledId() >= UNSETTLED_IDS_MAX;
+    const isFull = this.#lastRequestId - this.#findFinishedId() >= UNFINISHED_IDS_MAX;
     return !isFull && !this.#isRetired && this.remainingMs() > 0;
   }
 
@@ -97,7 +97,7 @@ export class Session implements HoldSession {
     }
 
     const id = ++this.#lastRequestId;
-    this.#unsettled.add(id);
+    this.#unfinished.add(id);
     let response: Response<wire.Grant>;
     try {
       response = await this.#sendAcquire(id, call, signals, terms);
@@ -107,7 +107,7 @@ export class Session implements HoldSession {
       await this.#withdraw(id, chooseWithdrawalWaitMs(signals, terms.place));
       throw error;
     }
-    this.#unsettled.delete(id);
+    this.#unfinished.delete(id);
 
     const { data: grant, problem } = response;
     if (problem) {
@@ -141,7 +141,7 @@ export class Session implements HoldSession {
       return {
         keys: call.keys,
         attempt: call.attempt,
-        settled: this.#findSettledId(),
+        settled: this.#findFinishedId(),
         wait_ms: Math.ceil(Math.min(remainingWaitMs, wire.WAIT_MS_MAX)),
         session: this.id,
         request_id: id,
@@ -157,10 +157,10 @@ export class Session implements HoldSession {
     });
   }
 
-  /** Return the request id up to which all acquires are settled. */
-  #findSettledId(): number {
-    const [oldestUnsettled] = this.#unsettled;
-    return oldestUnsettled === undefined ? this.#lastRequestId : oldestUnsettled - 1;
+  /** Return the request id up to which all acquires are finished. */
+  #findFinishedId(): number {
+    const [oldestUnfinished] = this.#unfinished;
+    return oldestUnfinished === undefined ? this.#lastRequestId : oldestUnfinished - 1;
   }
 
   // Giving back
@@ -168,7 +168,7 @@ export class Session implements HoldSession {
   /** Cancel the acquire `id`, which may be queued or granted, and wait up to `timeoutMs` for the acknowledgement. */
   async #withdraw(id: number, timeoutMs: number): Promise<void> {
     const body = { session: this.id, request_id: id };
-    const withdrawal = this.withdrawals.add(body, timeoutMs, () => this.#unsettled.delete(id));
+    const withdrawal = this.withdrawals.add(body, timeoutMs, () => this.#unfinished.delete(id));
     await this.#sendCancel(withdrawal, timeoutMs);
   }
 
@@ -263,7 +263,7 @@ export class Session implements HoldSession {
   }
 
   #isIdle(): boolean {
-    return this.#holds.size === 0 && this.#unsettled.size === 0;
+    return this.#holds.size === 0 && this.#unfinished.size === 0;
   }
 }
 

@@ -53,7 +53,7 @@ CLIENT_MUTANTS: Final = (
     _mutant("hedge-refusal-is-final", "a refused hedge counts as definite while the first try is open",
             (Requester, "_conclude", _conclude_without_open_tries), scenario="hedged-locks"),
     _mutant("settles-open-requests", "a client settles request ids whose outcome it does not know",
-            (RequestIdAllocator, "settled_before", lambda _, request_id: request_id - 1), scenario="hedged-locks"),
+            (RequestIdAllocator, "finished_before", lambda _, request_id: request_id - 1), scenario="hedged-locks"),
     _mutant("refused-release-ignored", "a block ends normally although its release is refused as forced",
             (release, "_is_evidence_of_loss", lambda *_, **__: False), scenario="hedged-locks"),
     _mutant("direct-try-forgotten", "the event loop forgets the unanswered try of a direct stream",

@@ -1,4 +1,4 @@
-"""Tests that a request id is settled only when the cluster no longer needs it to find the grant."""
+"""Tests that a request id is finished only when the cluster no longer needs it to find the grant."""
 
 import asyncio
 
@@ -45,6 +45,6 @@ async def test_acquire_stays_pending_after_session_ends_until_its_cancel_is_ackn
         acquiring.cancel()
         with pytest.raises(asyncio.CancelledError):
             await acquiring
-        settled = session.ids.settled_before(2)
+        settled = session.ids.finished_before(2)
         transport.may_cancel.set()
     assert settled == 0
