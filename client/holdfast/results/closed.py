@@ -81,7 +81,7 @@ class Closure:
 
     @property
     def recorded(self) -> str:
-        """The condition for `resolve`: the result, a payment's note, a marker of a pending or overdue key, or else an empty string."""
+        """The condition for `resolve`: the result, a payment's note, a marker of a pending or overdue key, or an empty string."""
         doubt = self.doubt
         if self.result:
             return self.result

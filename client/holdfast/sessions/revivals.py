@@ -8,7 +8,7 @@
 Why no caller can lose its lock:
 * The session tracks a request from before it is sent until its end is acknowledged, and is asked AFTER the store has answered.
   So a listed claim that it does not track has ended for its caller, however old the answer is.
-* A grant on its way is recognized by its request id. The store omits that id only after it is finished, when the hold has its token.
+* A grant on its way is recognized by its request id. The store omits that id only once it is finished, when the hold has its token.
 * A release names its token, and a dropped wait its number, so a late one can only repeat an end.
 * A forked child does not track its parent's later requests, so it neither looks nor ends anything.
 

@@ -376,7 +376,7 @@ class HttpReplacementApi(PollTimer):
     async def admit_replacement(self, by: Sequence[str], node: str) -> str | None:
         """Admit `node` to the cluster through one of the nodes `by`; return the error message, or None on success.
 
-        A repeated request to admit a directory is refused. So if an earlier request may have succeeded, a later refusal is an unknown outcome.
+        A repeated request is refused. So if an earlier one may have succeeded, a later refusal is an unknown outcome.
         """
         request = AdminRequest("POST", "/cluster/replace-node", {"node": node}, is_idempotent=True)
         try:

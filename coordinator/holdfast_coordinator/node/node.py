@@ -5,9 +5,10 @@ The path is: caller -> `submit` -> forwarding -> leader's batcher -> log -> ever
 A node answers a caller only after applying the operation to its own lock table, never from a peer's message. Only `apply` changes
 the table, and everything runs on one event loop.
 
-The parts are `load_shedding` and `throttle` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher`
-and `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `diagnostics`,
-`leader_loss`, `members`, `peer_levels`, `snapshot_turns` and `node_store` (records on disk). None depends on HTTP or pysyncobj.
+The parts are `load_shedding` and `throttle` (load limits), `submissions` (pending requests), `forwarding` (to the leader),
+`batcher` and `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers),
+`diagnostics`, `leader_loss`, `members`, `peer_levels`, `snapshot_turns` and `node_store` (records on disk).
+None depends on HTTP or pysyncobj.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Operator commands: leadership transfer, membership changes, disk replacement and backups.
 
 Any node accepts a command, forwards it to the leader if necessary, and waits until the result shows in its own state. A result that
-does not show in time is reported as unknown, never as a refusal. A repeated request to change the members or to admit a directory has no second effect.
+does not show in time is reported as unknown, never as a refusal. A repeated request to change the members or to admit a
+directory has no second effect.
 The leader's rules are in `core.leadership_transfer` and in the `membership` package.
 """
 

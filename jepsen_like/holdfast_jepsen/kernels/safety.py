@@ -143,7 +143,7 @@ class SafetyChecker:
         if not self._has_stored_committed(node.rollback_detector.stored_commit_index):
             self._fail("durability", "would report a committed entry that it has not stored")
         if not node.storage.is_founder and node.registry.may_vote(self._find_admit_term()):
-            self._fail("admit entry", "may vote in a term that is not after its admit entry")
+            self._fail("admitting", "may vote in a term that is not after its admit entry")
         if self._is_leader and log.index > self._commit_index:
             copies = {**kernel.match_index, node.name: node.journal.durable_index}
             holders = [name for name, index in copies.items() if index == log.index]
@@ -203,9 +203,7 @@ class SafetyChecker:
             self._fail("election restriction", f"voted for {choice}, whose log may be stale")
         if not node.storage.is_founder:
             if term <= self._find_admit_term():
-                self._fail(
-                    "admit entry", f"voted in term {term}, which is not after its admit entry"
-                )
+                self._fail("admitting", f"voted in term {term}, which is not after its admit entry")
             history.situations[Situation.VOTE_OF_ADMITTED_DIRECTORY] += 1
 
     def _find_admit_term(self) -> int:

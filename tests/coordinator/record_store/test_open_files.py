@@ -15,7 +15,7 @@ def test_reader_of_many_files_finds_every_key_with_few_descriptors(tmp_path):
     with closing(Database(tmp_path / "history", "history", writable=True)) as writer:
         for item in items:
             writer.write([item])
-            writer.settle()
+            writer.flush_and_wait()
     assert len(list(tmp_path.rglob("*.sst"))) > OPEN_FILES_MAX
     with closing(Database(tmp_path / "history", "history", writable=False)) as reader:
         assert [(key, reader.get(key)) for key, _ in items] == reader.scan(b"", 99) == items

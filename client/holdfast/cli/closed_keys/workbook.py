@@ -113,7 +113,7 @@ def _check_size(archive: zipfile.ZipFile, packed_bytes: int) -> None:
 
 
 def _unpack(data: bytes) -> io.BytesIO:
-    """Return an uncompressed copy of an .xlsx archive. Each member is limited to its declared size, as a defence against zip bombs."""
+    """Return an uncompressed copy of an .xlsx archive. Each member is limited to its declared size, because of zip bombs."""
     stream = io.BytesIO()
     with zipfile.ZipFile(io.BytesIO(data)) as archive, zipfile.ZipFile(stream, "w") as copy:
         _check_size(archive, len(data))

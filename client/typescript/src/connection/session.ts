@@ -7,7 +7,7 @@
 // may end instead, which loses all holds.
 //
 // Each acquire has a request id. The cluster stores its outcome under that id, so a repeated request cannot be granted twice.
-// An acquire is *finished* once it is answered or cancelled. Later acquires report that in `settled`, and the cluster drops the outcome.
+// An acquire is *finished* once it is answered or cancelled. Later acquires say so in `settled`, and the cluster drops the outcome.
 //
 // Invariant: a session is closed only when it has no hold. Otherwise it is left to expire, which tells the next holder of
 // unfinished work.

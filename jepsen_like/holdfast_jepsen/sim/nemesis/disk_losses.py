@@ -2,7 +2,7 @@
 
 At most one disk in a run is wiped or corrupted, because losing a second could destroy committed entries. Instead, a run may roll
 back one disk at a time: a node restarts on an older copy of its own disk, as after the restore of a virtual machine's snapshot.
-The copy must be refused (`sim.node.observed_rollback_detector`). An operator then gives the node an empty disk, or puts its newest disk back,
+The copy must be refused (`ObservedRollbackDetector`). An operator then gives the node an empty disk, or puts its newest disk back,
 which must be accepted again.
 """
 

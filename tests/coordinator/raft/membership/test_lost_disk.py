@@ -260,7 +260,7 @@ class TestWhatAnAdmittedNodeMayDo:
         entries = ((4, b"\x10E"), (4, encode_admit_entry("n1", directory_id(9))))
         node.receive("n2", Append(4, 3, 1, 0, 1, entries))
         node.tick()
-        assert not book.may_vote(5), "its admission is committed, but not yet on its disk"
+        assert not book.may_vote(5), "its admit entry is committed, but not yet on its disk"
         assert say(node) == [("n2", Ack(4, 4, True, False, 1))]
         node.tick()
         assert not book.may_vote(4)
