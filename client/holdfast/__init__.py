@@ -8,6 +8,8 @@
 library is loaded when a client is made.
 """
 
+# The `holdfast` command runs these imports before it can install its signal handlers, so keep them few and quick (__main__.py).
+
 from __future__ import annotations
 
 import contextlib

@@ -1,4 +1,10 @@
-"""Entry points of `holdfast` and `holdfast-jepsen`. Both print a clear error for a missing dependency or an unsupported OS."""
+"""Entry points of `holdfast` and `holdfast-jepsen`. Both print a clear error for a missing dependency or an unsupported OS.
+
+Mistakes to avoid:
+* Adding a slow import at the top of this module or of `holdfast/__init__.py`. It runs before `main` installs the signal handlers,
+  so it lengthens the time in which the command mishandles a stop signal. Import inside `main` instead.
+* Relying on cleanup during a node's start. Until the node serves, a stop signal ends it at once, without any.
+"""
 
 from __future__ import annotations
 

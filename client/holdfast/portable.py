@@ -1,6 +1,8 @@
 """The store-independent format of a key's `once` record, used in export files, import requests and the Raft log.
 
 A portable record has no fencing token and no deadline, because both are meaningful only in the store that set them.
+
+This module is not in `protocol/`, because the lock table needs it too, and `protocol/` imports the lock table.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Constants and types shared by client and server: paths, media types, error codes and request limits.
 
 This module imports only the standard library and msgspec, so every package may depend on it.
+
+It is not in `protocol/`, because the lock table needs it too, and `protocol/` imports the lock table.
 """
 
 from __future__ import annotations

@@ -32,6 +32,8 @@ Admission may delay a call, but never starves or refuses it:
 * Nobody has a place while it waits for a holder, a seat or a crowded key, so a release never waits behind a waiter.
   A request that backs off from an overloaded or silent node keeps its place, which is that node's relief.
 * A queued call fails only where its request would have failed too. It has then sent nothing, unless it queues for a retry.
+
+The TypeScript client repeats these rules in `client/typescript/src/connection/admission.ts`, so change both together.
 """
 
 import math

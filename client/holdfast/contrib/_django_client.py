@@ -14,6 +14,10 @@ before the statement that drops or copies it.
 
 A copy of a store looks like a restored backup, and would grant no lock for one lease. Nobody holds a lock in a copy for a worker of
 the test run, so that worker ends the pause before its first call.
+
+Mistakes to avoid:
+* Adding a member to `Client` that reads its settings or its thread, without overriding it in `ProjectClient`. That subclass does
+  not run `Client.__init__`, and has neither: it passes each call to the client of the current store.
 """
 
 from __future__ import annotations

@@ -14,6 +14,11 @@ nothing but Django may keep a callback alive. If something else does, such as a 
 Detecting a `TestCase`, disabled autocommit or an `async_to_sync` caller relies on undocumented attributes. If such an
 attribute is missing, `once` falls back to waiting for the commit, or omits a warning. `_EndWatch` reads the connection's lists of
 savepoints and callbacks.
+
+Mistakes to avoid:
+* Keeping a strong reference to a commit callback. Its drop is the only sign of a rollback, so the lock would stay held.
+* Identifying a transaction by its connection. A traceback can keep a skipped callback alive into the connection's next transaction,
+  so a late drop may concern an earlier transaction than the one that is open.
 """
 
 from __future__ import annotations

@@ -6,6 +6,12 @@ different calls use the same key. `keeping.py` lets such transactions keep the o
 
 For `reconcile`, `scheduler.py` chooses the next key from the queues of `due_keys.py`, `restoring.py` rebuilds its original call,
 `reconcile.py` looks it up, and `passes.py` does the I/O. `heartbeat.py` tells `doctor` what `backlog.py` has measured.
+
+Mistakes to avoid:
+* Changing a rule in Python only. The TypeScript client repeats the rules of `once` and of the reconciler, and workers of both
+  languages share keys. Change `client/typescript/`, docs/reference/once-protocol.md and that page's test vectors together.
+* Adding a new way for a flow to call the user's code. `check_handler` wraps only `body`, `build_recover_call` and `build_book_call`
+  (`testing/checker/worker.py`). It would neither observe another call nor inject faults into it.
 """
 
 from holdfast.once.flow import NOT_DONE, NotDone

@@ -1,4 +1,10 @@
 // The public API.
+//
+// Mistakes to avoid, anywhere in this client:
+// * Changing a rule of `once`, `payment`, the admission or the reconciler in TypeScript only. The Python client has the same
+//   rules, and workers of both languages share keys. Change both, docs/reference/once-protocol.md and its test vectors together.
+// * Loading a file of this package at run time, or relying on the name that JavaScript infers for a class. Users bundle and
+//   minify the client, which drops such a file and changes such a name.
 
 export { Client, connect } from "./client.js";
 export type { ClientOptions, LockOptions } from "./client.js";

@@ -5,6 +5,12 @@ The authority's key and the operator's token are only in the operator's bundle, 
 `hosts` parses the arguments, `authority` signs certificates, and `cluster_file` writes and extends cluster.yml. `contents`
 decides what each bundle contains, `release` its wheels, and `directory` reads and writes the disk. `files/` has the templates,
 the systemd units and install.sh, whose parts are in `files/installer/`. For a restore, the script runs `machine_restore`.
+
+Mistakes to avoid:
+* Assuming that install.sh meets only its own release. The machine and the bundle's wheel may each have another. So the Python
+  programs in `files/installer/` may use only what all supported releases have.
+* Moving `/opt/holdfast/bin`, or changing the module path or arguments of `machine_restore`. The scripts in operators' older bundles
+  use them with a newer release.
 """
 
 from __future__ import annotations

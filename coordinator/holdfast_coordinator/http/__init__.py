@@ -3,6 +3,13 @@
 `server` accepts connections, `auth` checks credentials and rights, `routes` holds the request handlers, and `stream`
 serves the WebSocket protocol. Request and response types are in `holdfast.protocol`. The package reaches the node only
 through `NodePort` and has no dependency on Raft.
+
+Mistakes to avoid:
+* Applying read rights to the result of a query. Its order, selection and truncation would still reveal keys that the caller may not
+  read. Pass `build_read_check` (`auth/visibility.py`) into the query.
+* Enforcing a rule only in a middleware, or through aiohttp's view of a connection. A request on the fast path
+  (`server/fast_path.py`) passes no middleware, and aiohttp takes its connection for idle even while it waits for a lock. A rule
+  that ends requests in progress, such as a revoked credential, also belongs in `HttpConnection` (`server/connections.py`).
 """
 
 from holdfast.runtime.session_ids import new_session_id

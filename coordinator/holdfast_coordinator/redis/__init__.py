@@ -14,6 +14,11 @@
     legacy_writes.py    writes while the log format is older than version 6; server.py then renews locks without a TTL
 
 Every key is a lock in the same lock table that all other clients use.
+
+Mistakes to avoid:
+* Raising `CommandError` for something that this port does not serve. A script can catch that error, and would silently continue
+  differently than on Redis. Raise `RequestRefused`, which ends the whole request. `CommandError` is only for errors that Redis has
+  too.
 """
 
 from holdfast_coordinator.redis.server import RedisListenError, RedisServer, start_redis

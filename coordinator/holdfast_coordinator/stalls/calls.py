@@ -1,4 +1,7 @@
-"""Identification of the call in which a thread is blocked, from its Python stack."""
+"""Identification of the call in which a thread is blocked, from its Python stack.
+
+`_DISK_MODULES` names modules in strings. Update it when one of them moves, or a hung disk is no longer reported as the cause.
+"""
 
 from __future__ import annotations
 

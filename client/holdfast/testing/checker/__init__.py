@@ -4,4 +4,8 @@
 `delivery.py` injects that step's fault, and `watching.py` intercepts the handler's calls to the user's fakes.
 `neighbours.py` tests `find` with a second order. `evidence.py` records what the handler did, and `remedies.py` derives from
 that the advice of a finding (`findings.py`).
+
+Mistakes to avoid:
+* Letting a verdict depend on `evidence.py` or `remedies.py`. What the checker observes of a handler can be incomplete, so it could
+  fail a correct handler or pass a wrong one. These observations may only choose the advice.
 """
