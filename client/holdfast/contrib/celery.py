@@ -399,9 +399,8 @@ class LockedTask(_LockingTask):
             wait=to_seconds(self.lock_wait),
             ttl=to_seconds(self.lock_ttl),
             max_hold=to_seconds(self.lock_max_hold),
-            transaction=type(
-                self
-            ).lock_transaction,  # through `self`, a getter would become a method
+            # Read from the class, because through `self` a getter would become a method.
+            transaction=type(self).lock_transaction,
         )
         try:
             state.lock(client_of(self.app), options)

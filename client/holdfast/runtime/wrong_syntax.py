@@ -21,9 +21,8 @@ if TYPE_CHECKING:
 
     _ProtocolType = ABCMeta
 else:
-    _ProtocolType = type(
-        Protocol
-    )  # so that a subclass of a client may also inherit a protocol or `ABC`
+    # With this metaclass, a subclass of a client may also inherit from a protocol or from `ABC`.
+    _ProtocolType = type(Protocol)
 
 C = TypeVar("C", bound=type)
 

@@ -178,6 +178,13 @@ class NoLongerKept(LookupError):
     """The requested events were dropped from the event log; re-read the current state and continue from there."""
 
 
+class Horizon(NamedTuple):
+    """The point from which a history is complete. `wall_ms` is None if there are no events."""
+
+    revision: int
+    wall_ms: int | None
+
+
 class EventLog:
     """An append-only log of lock events, stored as sealed, hash-chained blocks plus one open block."""
 
@@ -309,14 +316,14 @@ class EventLog:
         """The events that the archive has lost to damage, oldest first."""
         return () if self.archive is None else self.archive.gaps
 
-    def find_horizon(self) -> tuple[int, int | None]:
+    def find_horizon(self) -> Horizon:
         """Return the revision and wall time of the oldest event in the archive or in memory. The time is None without events."""
         archive, first = self.archive, self.first_revision_in_memory
         if archive and archive.oldest_wall_ms is not None and archive.first_revision < first:
-            return archive.first_revision, archive.oldest_wall_ms
+            return Horizon(archive.first_revision, archive.oldest_wall_ms)
         if blocks := self.unarchived or self.blocks:
-            return first, decode_event_heads(blocks[0])[0].wall_ms
-        return first, self.open[0][2] if self.open else None
+            return Horizon(first, decode_event_heads(blocks[0])[0].wall_ms)
+        return Horizon(first, self.open[0][2] if self.open else None)
 
     # --- reading ------------------------------------------------------------------------------------------------------
 

@@ -215,7 +215,7 @@ def test_hash_chain_continues_after_all_archived_events_expire(node):
     node.pass_time(31 * DAY_MS, 31 * DAY_MS)
     archive = node.snapshot()
     assert (archive.size_bytes, archive.oldest_wall_ms) == (0, None)
-    assert verify(node.export()).first_revision == node.log.find_horizon()[0] == 3 * BLOCK + 1
+    assert verify(node.export()).first_revision == node.log.find_horizon().revision == 3 * BLOCK + 1
     head = node.log.head.hex()
     node.write(5 * BLOCK)
     node.snapshot()

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol.history.history_search import HistorySearch, NewestEventSearch
 from holdfast.protocol.history.history_views import DurationsView, GrantStatistics, build_event_view
-from holdfast.table.event_log import ArchiveDamaged, EventQuery
+from holdfast.table.event_log import ArchiveDamaged, EventQuery, Horizon
 
 if TYPE_CHECKING:
     from holdfast.protocol.history.history_views import ExplanationView
@@ -52,11 +52,14 @@ class ExplanationSearch:
             return False
         horizon = since = event_log.find_horizon()
         if search.following is not None:
-            since = search.found[-1].revision, search.found[-1].wall_ms
-        for gap in event_log.gaps[-1:]:  # an end before a gap need not be the last one
-            horizon = gap.last_revision + 1, gap.to_wall_ms
-            since = since if since[0] > horizon[0] else horizon
-        found = [each for each in search.found if each.revision >= since[0]]
+            oldest = search.found[-1]
+            since = Horizon(oldest.revision, oldest.wall_ms)
+        if event_log.gaps:  # an end before a gap need not be the last one
+            gap = event_log.gaps[-1]
+            horizon = Horizon(gap.last_revision + 1, gap.to_wall_ms)
+            if since.revision <= horizon.revision:
+                since = horizon
+        found = [each for each in search.found if each.revision >= since.revision]
         waited = [each.waited_ms or 0 for each in found if each.kind == "granted"]
         ends = [each for each in found if each.kind == "ended"]
         held = [each.held_ms or 0 for each in ends]
@@ -67,9 +70,11 @@ class ExplanationSearch:
         self.view = replace(
             self.view,
             closed=closed,
-            grants=GrantStatistics(len(waited), _summarize(waited), _summarize(held), *since),
+            grants=GrantStatistics(
+                len(waited), _summarize(waited), _summarize(held), since.revision, since.wall_ms
+            ),
             last_end=build_event_view(ends[0]) if ends else None,
-            first_wall_ms=horizon[1],
+            first_wall_ms=horizon.wall_ms,
         )
         return True
 

@@ -74,7 +74,7 @@ class StoreChecker:
         if compactor is not None and compactor.stats.failed and not server.has_disk_error:
             yield "a snapshot has failed, although the disk has not"
         yield from check_retention(machine, events, settings.store)
-        if kept := events[log.find_horizon()[0] - 1 :]:
+        if kept := events[log.find_horizon().revision - 1 :]:
             for _ in range(SEARCHES_PER_CHECK):
                 yield from check_search(log, kept, _draw_query(rng, kept), rng.choice((2, 100)))
             if rng.chance(EXPORT_SHARE):
@@ -100,7 +100,7 @@ def check_retention(
     machine: Machine, events: Sequence[EventRecord], settings: stores.StoreSettings
 ) -> Iterator[str]:
     """Yield a message if the history has lost one of `events` too early, or exceeds its size budget."""
-    archive, horizon = machine.event_log.archive, machine.event_log.find_horizon()[0]
+    archive, horizon = machine.event_log.archive, machine.event_log.find_horizon().revision
     size, cutoff_ms = (
         archive.size_bytes if archive else 0,
         machine.cluster_time_ms - settings.retention_ms,
