@@ -62,6 +62,8 @@ MODULE_FOR_ALL_VARIANTS = "test_locks.py"
 """The module that the gate runs on the variants too."""
 SECOND_STYLES = {("postgres", "blocking"), ("cluster", "async")}
 """The pairs of a server and a style that the gate leaves out, because it has the same style on another server."""
+SAMPLED = ("postgres", "mysql", "cluster")
+"""The servers that share the cases of a test in the gate, if memory and SQLite run all of them under the same rules."""
 PATIENCE_SECONDS = 20.0
 TTL_SECONDS = 1.0
 """The shortest that there is: whoever waits for a lease to end waits for so long."""
@@ -85,6 +87,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         is_spare = has_stand_in and metafunc.definition.path.name != MODULE_FOR_ALL_VARIANTS
         if is_spare or (store, style) in SECOND_STYLES:
             marks.append(pytest.mark.release)
+        elif store in SAMPLED and {"memory", "sqlite"} <= set(names):
+            marks.append(pytest.mark.sampled("store", "style"))
         return marks
 
     if "style" not in metafunc.fixturenames:

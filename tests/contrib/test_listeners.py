@@ -139,7 +139,9 @@ def check_late_declarations(kind):
     assert (ended.returncode, ended.stdout) == (0, ""), ended.stderr
 
 
-@pytest.mark.parametrize("place", ["another thread", "the listener"])
+@pytest.mark.parametrize(
+    "place", [pytest.param("another thread", marks=pytest.mark.release), "the listener"]
+)
 def test_first_declaration_and_call_disturb_no_running_listener_of_sqlalchemy(place):
     check_late_declarations(place)
 

@@ -49,6 +49,7 @@ def test_retry_after_rollback_books_the_first_charge(shop, caplog):
     assert not warnings_in(caplog)
 
 
+@pytest.mark.sampled("shop")
 @pytest.mark.parametrize("is_in_body", [False, True])
 @pytest.mark.parametrize("has_savepoint", [False, True])
 def test_caught_deadlock_leaves_the_doubt(shop, is_in_body, has_savepoint):

@@ -89,6 +89,7 @@ def address(request, locks, tmp_path):
     return local.get(request.param) or request.getfixturevalue(f"{request.param}_url")
 
 
+@pytest.mark.sampled("address")
 @both
 @pytest.mark.parametrize(("options", "left"), [({}, 1), ({"transaction": False}, 0)])
 def test_two_requests_leave_one_administrator_only_with_the_option(

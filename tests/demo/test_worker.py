@@ -75,6 +75,7 @@ async def shop(request, tmp_path, monkeypatch):
             yield Shop(client, books, simulated, url)
 
 
+@pytest.mark.sampled("fault")
 @pytest.mark.parametrize("fault", [Fault.EXCEPTION, Fault.CANCELLATION])
 @pytest.mark.parametrize("step", BODY_STEPS + RECOVERY_STEPS, ids=lambda step: step.name)
 async def test_each_order_moves_money_exactly_once_after_a_fault_at_any_step(shop, step, fault):

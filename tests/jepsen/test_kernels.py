@@ -40,6 +40,7 @@ def test_random_faults_violate_no_invariant_and_reach_every_coverage_target():
 
 
 @pytest.mark.slow
+@pytest.mark.sampled("sync_seconds", "nodes")
 @pytest.mark.parametrize("sync_seconds", [0.002, 0.0004], ids=["writer", "in_place"])
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("experiment", liveness.EXPERIMENTS, ids=lambda each: each.__name__)

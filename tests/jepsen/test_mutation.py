@@ -170,7 +170,7 @@ def test_mutant_is_isolated_in_child_process() -> None:
     assert run_task(Task(what_it_sees)) == ([40], "")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @FORKS
 def test_unit_tests_in_the_child_process_import_the_mutated_module_and_fail() -> None:
     """During mutation testing, unit tests must import the mutated code, not Holdfast's original files.

@@ -44,7 +44,7 @@ def test_saved_regression_schedules_fail_only_with_their_bug_restored(path: Path
             assert entry.run().verdict == "invalid", "the entry misses its bug: choose another seed"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @settings(max_examples=12, deadline=None, suppress_health_check=list(HealthCheck))
 @given(seed=st.integers(0, 63), schedule=SCHEDULES)
 def test_generated_fault_schedules_cause_no_violation(seed: int, schedule: list[Fault]) -> None:
@@ -70,7 +70,7 @@ def test_saved_fault_schedule_round_trips_and_an_unknown_fault_kind_is_rejected(
         msgspec.json.decode(text, type=CorpusEntry)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_explicit_schedule_replaces_random_fault_plan() -> None:
     plan = (Fault(2500 * MILLISECOND, "kill-leader", 300 * MILLISECOND, 1),)
     outcome = run(5, run_options=RunOptions(plan=plan, pace=20), fault_seconds=2.0)
@@ -78,7 +78,7 @@ def test_explicit_schedule_replaces_random_fault_plan() -> None:
     assert outcome.fired == {"kill-leader": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_power_loss_schedule_detects_missing_fsync() -> None:
     """A simulated power loss on all nodes must expose a planted bug in which syncing to disk does nothing.
 

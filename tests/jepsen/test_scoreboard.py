@@ -34,14 +34,20 @@ ONE_BY_ONE = next(each for each in UNIT_TESTED_MUTANTS if each.name == "one-by-o
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", FOUND_WITHIN)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(each, marks=[] if each == "grants-twice" else pytest.mark.release)
+        for each in FOUND_WITHIN
+    ],
+)
 def test_simulator_detects_mutant_within_seed_budget(name: str) -> None:
     seed, why = find_killing_seed(BY_NAME[name], FOUND_WITHIN[name], fault_seconds=4.0)
     assert seed is not None, f"{name} survived"
     assert why
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_seed_that_exposes_stale_members_in_a_snapshot_is_valid_without_the_mutant() -> None:
     mutant = BY_NAME["stale-snapshot-members"]
     seed, _ = find_killing_seed(mutant, 5)
@@ -132,6 +138,6 @@ def test_unknown_mutant_name_exits_2(capsys: pytest.CaptureFixture[str]) -> None
     assert capsys.readouterr().err == "there is no mutant grants-thrice\n"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_unit_test_assigned_to_a_mutant_fails_with_the_mutant_and_passes_without_it() -> None:
     assert runner.score_by_test(ONE_BY_ONE, passes_without=False).found

@@ -43,6 +43,7 @@ def tell_of_a_stalled_worker():
     return seen
 
 
+@pytest.mark.release
 def test_generated_stories_break_no_guarantee(capsys):
     code = main(["stories", "--seed", "0", "--examples", "30"])
     output = capsys.readouterr().out

@@ -3,12 +3,17 @@
 A test that is marked `release` is in the tier `release`, which `.ci/run` runs only with `--all`. Any other test is in the tier
 `full` if it needs a fixture of `kit.requirements` or is marked `slow`, and otherwise in the tier `fast`.
 
+The mark `sampled` thins out a matrix. It names the parameters that only vary the setting of a test, such as its store. Of the
+marked cases of one test in the tier `full`, a sample stays there, and the others move to the tier `release`. The sample has every
+value of each named parameter, and every combination of the other parameters. So each case still runs in some setting, and each
+setting runs some case.
+
 `--tier` selects one tier. Without it every test runs, so that any printed id can be passed to pytest.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import Any, Final
 
 import pytest
@@ -29,6 +34,48 @@ def find_tier(item: pytest.Item) -> str:
     return "full" if find_requirements(item) or item.get_closest_marker("slow") else "fast"
 
 
+def list_covered_values(case: pytest.Function) -> set[tuple[str, str]]:
+    """Return what a case adds to a sample: the value of each parameter that `sampled` names, and the combination of the others."""
+    named = {name for mark in case.iter_markers("sampled") for name in mark.args}
+    parameters = case.callspec.params
+    others = [value for name, value in parameters.items() if name not in named]
+    covered = {(name, repr(value)) for name, value in parameters.items() if name in named}
+    return covered | {("the others", repr(others))}
+
+
+def list_spare_cases(cases: list[pytest.Function]) -> list[pytest.Function]:
+    """Choose a sample of the cases of one test, and return the remaining ones.
+
+    Each step takes the case that adds the most values. Among equals it takes the one with the least used values, so that the
+    settings share the work.
+    """
+    spare = {case: list_covered_values(case) for case in cases}
+    missing = set().union(*spare.values())
+    uses: Counter[tuple[str, str]] = Counter()
+
+    def rank(case: pytest.Function) -> tuple[int, int]:
+        return len(spare[case] & missing), -sum(uses[value] for value in spare[case])
+
+    while missing:
+        covered = spare.pop(max(spare, key=rank))
+        missing -= covered
+        uses.update(covered)
+    return list(spare)
+
+
+def move_spare_cases_to_release(items: list[pytest.Item]) -> None:
+    """Mark as `release` the cases that the samples of their tests do not need."""
+    cases_by_test: defaultdict[str, list[pytest.Function]] = defaultdict(list)
+    for item in items:
+        if not isinstance(item, pytest.Function) or not hasattr(item, "callspec"):
+            continue
+        if item.get_closest_marker("sampled") and find_tier(item) == "full":
+            cases_by_test[item.nodeid.partition("[")[0]].append(item)
+    for cases in cases_by_test.values():
+        for case in list_spare_cases(cases):
+            case.add_marker("release")
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=list(BUDGET_SECONDS), help="run only the tests of this tier")
 
@@ -39,7 +86,9 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(TierReporter(config))
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-k` and `-m`, which must not change a sample
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    move_spare_cases_to_release(items)
     selected, deselected = [], []
     for item in items:
         tier = find_tier(item)

@@ -20,7 +20,7 @@ from holdfast_ledger import (
     RefundRefused,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("target")]
 
 ORDER: dict[str, Any] = {
     "payment": "p",

@@ -23,6 +23,8 @@ from kit.mysql import to_sqlalchemy_url
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.sampled("target")
+
 KEY = "payments/1234/collect"
 
 

@@ -23,7 +23,7 @@ from holdfast_ledger import (
     Unbalanced,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("target")]
 
 PAYMENT: dict[str, Any] = {"payment": "p", "fence": 1}
 ORDER: dict[str, Any] = PAYMENT | {"customer": "c", "currency": "EUR"}

@@ -44,14 +44,18 @@ def find_reason_to_omit(case):
 
 
 def list_pairs(case):
-    """Return the pairs of a case that the sample must cover."""
+    """Return the pairs of a case that the sample must cover.
+
+    Each store, event and usage meets both clients, the asynchronous and the blocking one.
+    Each host meets an event that disturbs it.
+    """
+    is_async = HOSTS[case.host].runner.is_async
+    if case.event == "quorum_loss":  # it takes seconds, so only each kind of usage meets it
+        return {(case.event, (is_async, USAGES[case.usage].takes_lock))}
     if case.store != "cluster":
-        return {(case.store, case.host), (case.store, case.event)}
-    if (
-        case.event == "quorum_loss"
-    ):  # it takes seconds, so only each kind of client and usage meets it
-        return {(case.event, HOSTS[case.host].runner.is_async, USAGES[case.usage].takes_lock)}
-    return {(case.host, case.event), (case.usage, case.event), (case.usage, case.host)}
+        return {(case.store, is_async)}
+    pairs = {(case.event, is_async), (case.usage, is_async)}
+    return pairs if case.event == "no_event" else {*pairs, (case.host, "disturbed")}
 
 
 def choose_sample(cases):

@@ -24,6 +24,8 @@ from .catalog import PROGRAMS
 from .checks import check_heard, check_in_doubt, check_key_is_free
 from .shop import Shop
 
+pytestmark = pytest.mark.sampled("address")
+
 
 @pytest.fixture(
     params=[

@@ -29,10 +29,16 @@ def test_sample_has_every_value(dimension):
     assert {getattr(case, dimension) for case in SAMPLE} == set(VALUES[dimension])
 
 
-@pytest.mark.parametrize(("first", "second"), list(itertools.combinations(VALUES, 2)))
-def test_sample_has_every_pair_of_the_matrix_except_with_a_loss_of_quorum(first, second):
-    affordable = [case for case in CASES if case.event != "quorum_loss"]
-    assert collect_pairs(affordable, first, second) <= collect_pairs(SAMPLE, first, second)
+@pytest.mark.parametrize("dimension", ["usage", "event", "store"])
+def test_sample_runs_every_value_on_both_clients(dimension):
+    def collect_clients(cases):
+        return {(getattr(case, dimension), HOSTS[case.host].runner.is_async) for case in cases}
+
+    assert collect_clients(SAMPLE) == collect_clients(CASES)
+
+
+def test_sample_disturbs_every_host():
+    assert {case.host for case in SAMPLE if case.event != "no_event"} == set(HOSTS)
 
 
 def test_sample_takes_the_quorum_from_observers_and_holders_of_both_clients():

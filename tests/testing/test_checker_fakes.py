@@ -112,13 +112,13 @@ def test_async_handler_is_checked_from_a_blocking_test(production: str) -> None:
         check_async_payment(client, has_key=False)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_async_handler_is_checked_inside_a_loop(async_hf: holdfast.AsyncClient) -> None:
     with pytest.raises(UnsafeHandler, match="moves money twice"):
         check_async_payment(async_hf, has_key=False)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_blocking_handler_is_checked_inside_a_loop(hf: holdfast.Client) -> None:
     OnceShop().check(hf)
 
@@ -202,11 +202,11 @@ def as_lazy(kind: Any) -> Any:
     "build",
     [
         SimpleNamespace,
-        as_module,
+        pytest.param(as_module, marks=pytest.mark.release),
         as_mock,
-        as_class,
-        as_lazy(property),
-        as_lazy(functools.cached_property),
+        pytest.param(as_class, marks=pytest.mark.release),
+        pytest.param(as_lazy(property), marks=pytest.mark.release),
+        pytest.param(as_lazy(functools.cached_property), marks=pytest.mark.release),
     ],
     ids=["namespace", "module", "mock", "class", "property", "cached_property"],
 )
@@ -224,7 +224,7 @@ def test_calls_of_each_kind_of_fake_are_made_late(hf: holdfast.Client, build: An
         shop.check(hf, provider=api)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_lazily_exported_class_and_error_of_stripe_are_used(hf: holdfast.Client) -> None:
     import stripe
 
@@ -267,7 +267,7 @@ def test_given_error_is_injected(hf: holdfast.Client) -> None:
         Declining().check(hf, errors=[Hiccup()])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("package", "base"), [("requests", "Timeout"), ("aiohttp", "ClientError")])
 def test_errors_of_an_imported_http_client_are_injected(hf, monkeypatch, package, base):
     monkeypatch.setitem(globals(), package, module := importlib.import_module(package))

@@ -56,6 +56,7 @@ def test_commonjs_and_esm_share_one_set_of_classes(project, run_program):
     assert run_program(project, "node", "types.cjs") == "true\n"
 
 
+@pytest.mark.sampled("minify", "kind", "suffix")
 @pytest.mark.parametrize("minify", ["--minify=false", "--minify"])
 @pytest.mark.parametrize(("kind", "suffix"), [("esm", "mjs"), ("cjs", "cjs")])
 def test_bundle_takes_a_lock_and_has_one_set_of_classes(

@@ -42,6 +42,12 @@ STORES: Final = (
     "sqlite",
     pytest.param("postgres", marks=[pytest.mark.needs("postgres_server"), pytest.mark.release]),
 )
+OLDEST, *_, NEWEST = COMMITS
+RELEASES: Final = [
+    pytest.param(each, marks=[] if each in (OLDEST, NEWEST) else pytest.mark.release)
+    for each in COMMITS
+]
+"""All earlier releases, of which the gate runs the first and the last."""
 
 
 @pytest.fixture(params=STORES)
@@ -157,7 +163,7 @@ async def leave_payments(client: holdfast.AsyncClient, shop: Shop) -> None:
     await until(have_leases_ended)
 
 
-@pytest.mark.parametrize("release", COMMITS)
+@pytest.mark.parametrize("release", RELEASES)
 async def test_older_worker_reads_only_a_booked_payment_as_success_and_changes_no_outcome(
     release: str, address: str, checkout: Callable[[str], Path]
 ) -> None:
@@ -189,7 +195,7 @@ async def test_older_worker_reads_only_a_booked_payment_as_success_and_changes_n
         assert {each.by async for each in client.all_closures()} == {"done", "declined"}
 
 
-@pytest.mark.parametrize("release", COMMITS)
+@pytest.mark.parametrize("release", RELEASES)
 async def test_payment_neither_sends_nor_books_a_key_that_an_older_once_has_finished(
     release: str, address: str, checkout: Callable[[str], Path]
 ) -> None:

@@ -72,11 +72,11 @@ def _wait_callback() -> Iterator[None]:
     ("scenario", "setup"),
     [
         ("keep_the_lock", "psycopg2"),
-        ("repeat_a_call", "psycopg2 engine"),
+        pytest.param("repeat_a_call", "psycopg2 engine", marks=pytest.mark.release),
         ("repeat_a_call", "psycopg2 callback"),
-        ("repeat_a_call", "psycopg2 late-callback"),
+        pytest.param("repeat_a_call", "psycopg2 late-callback", marks=pytest.mark.release),
         ("repeat_a_call", "psycopg preloaded"),
-        ("repeat_a_booking", "psycopg2"),
+        pytest.param("repeat_a_booking", "psycopg2", marks=pytest.mark.release),
         ("repeat_a_booking", "psycopg2 callback engine"),
     ],
 )
@@ -93,7 +93,7 @@ async def test_work_goes_on_when_the_open_connections_are_silent(
     "setup",
     [
         "psycopg2 engine",
-        "psycopg2 callback",
+        pytest.param("psycopg2 callback", marks=pytest.mark.release),
         pytest.param("psycopg", marks=pytest.mark.release),
         pytest.param("psycopg preloaded", marks=pytest.mark.release),
     ],
@@ -138,7 +138,9 @@ async def test_holder_is_told_while_sqlite_waits_for_a_busy_file(tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["callback", "callback engine"])
+@pytest.mark.parametrize(
+    "options", ["callback", pytest.param("callback engine", marks=pytest.mark.release)]
+)
 async def test_connecting_times_out_under_a_wait_callback(silent_port: int, options: str) -> None:
     address = f"postgresql+psycopg2://app@127.0.0.1:{silent_port}/app"
     await run_scenario("give_up_connecting", address, options.split())
@@ -160,6 +162,7 @@ async def test_hook_that_holds_a_lock_stays_on_the_thread_of_the_client(
     await run_scenario("connect_through_a_hook", address, options.split())
 
 
+@pytest.mark.release
 async def test_call_on_mariadb_is_repeated_when_the_open_connections_are_silent(
     mariadb_url: str,
 ) -> None:

@@ -45,7 +45,11 @@ def run_scenario(*arguments: object) -> str:
 
 
 @pytest.fixture(
-    params=["memory", "sqlite", pytest.param("cluster", marks=pytest.mark.needs("node_processes"))]
+    params=[
+        pytest.param("memory", marks=pytest.mark.release),
+        "sqlite",
+        pytest.param("cluster", marks=pytest.mark.needs("node_processes")),
+    ]
 )
 def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     if request.param == "cluster":

@@ -12,7 +12,7 @@ import holdfast
 from holdfast.sessions import evidence
 from kit.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("call")]
 
 KEY = "payments/1"
 

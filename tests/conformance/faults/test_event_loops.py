@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 STORES = ("memory", "sqlite", "postgres", "redis", "cluster", "plain")
 PATIENCE = 60.0
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("store")]
 
 
 @pytest.fixture

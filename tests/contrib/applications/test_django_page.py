@@ -91,6 +91,7 @@ def test_every_recipe_keeps_both_updates_of_overlapping_requests(tmp_path, addre
     assert list(kept.values()) == [True] * 20, kept
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "mistake", [LOAD_BEFORE_THE_LOCK, RELEASE_BEFORE_THE_COMMIT], ids=["load", "release"]
 )
@@ -105,6 +106,7 @@ def test_every_recipe_answers_409_for_a_held_lock_and_503_without_a_store(tmp_pa
     assert send_requests(tmp_path, "refuse") == {"held": [409] * 5, "down": [503] * 5}
 
 
+@pytest.mark.release
 def test_tests_of_the_page_pass(tmp_path, address):
     create_project(tmp_path, address)
     assert "Ran 2 tests" in run_python(tmp_path, "manage.py", "test", settings=SETTINGS)

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     import holdfast
 
+pytestmark = pytest.mark.sampled("sqlalchemy_url")
+
 PAGE = "fastapi.md"
 KEY = "users/1"
 PROGRAM, _, ASYNC_VIEW = read_blocks(PAGE)

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
     import holdfast
 
 # Flask-Login 0.6.3 calls it.
-pytestmark = pytest.mark.filterwarnings("ignore:datetime.datetime.utcnow:DeprecationWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:datetime.datetime.utcnow:DeprecationWarning"),
+    pytest.mark.sampled("sqlalchemy_url"),
+]
 
 PAGE = "flask.md"
 KEY = "users/1"

@@ -18,6 +18,8 @@ from .page_programs import GUIDE, Edit, apply_edits, import_program, read_blocks
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+pytestmark = pytest.mark.sampled("sqlalchemy_url")
+
 PAGE = "locks-and-databases.md"
 (PROGRAM,) = read_blocks(PAGE)
 REFRESH = "session.refresh(account)"

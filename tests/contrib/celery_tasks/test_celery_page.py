@@ -24,6 +24,8 @@ from kit.mysql import to_sqlalchemy_url
 from kit.payments import PAID, Shop
 from kit.waiting import block_until
 
+pytestmark = pytest.mark.sampled("database")
+
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "celery.md"
 WORKER, TEST, LATE_COMMIT, ONCE_TASK, PAYMENT_TASK = re.findall(
     r"^```python\n(.*?)^```$", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL

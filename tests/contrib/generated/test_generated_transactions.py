@@ -64,12 +64,16 @@ def on(database, driver, *marks):
 
 
 SETUPS = [
+    on("postgres", "psycopg"),
+    on("postgres", "asyncpg"),
+    on("sqlite", "pysqlite"),
+    on("mysql", "django"),
     *(
-        on("postgres", each)
-        for each in ("psycopg", "psycopg2", "psycopg_async", "asyncpg", "django")
+        on("postgres", each, pytest.mark.release)
+        for each in ("psycopg2", "psycopg_async", "django")
     ),
-    *(on("sqlite", each) for each in ("pysqlite", "django")),
-    *(on("mysql", each) for each in ("pymysql", "django")),
+    on("sqlite", "django", pytest.mark.release),
+    on("mysql", "pymysql", pytest.mark.release),
     *(on("mariadb", each, pytest.mark.release) for each in ("pymysql", "django")),
 ]
 

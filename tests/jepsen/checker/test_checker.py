@@ -83,7 +83,7 @@ def test_checker_agrees_with_brute_force() -> None:
     assert min(seen.values()) > 300, seen
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_checker_agrees_with_brute_force_on_all_lock_modes() -> None:
     seen = {"ok": 0, "illegal": 0}
     for seed in range(2_000):
@@ -97,7 +97,7 @@ def test_checker_agrees_with_brute_force_on_all_lock_modes() -> None:
     assert min(seen.values()) > 400, seen
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_checker_agrees_with_brute_force_on_multi_key_requests() -> None:
     """The linearizability checker must never reject a history of lock operations that a brute-force search accepts.
 

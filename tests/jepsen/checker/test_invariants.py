@@ -115,7 +115,7 @@ def test_durability_check_counts_copies_on_a_lost_disk_until_the_leader_accepts_
     assert seen.violations == ["entry 6 of term 2 was committed with 1 copies on disk"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_durability_check_reads_disk_instead_of_trusting_journal() -> None:
     """The simulator must detect a Raft log that reports unsynced data as durable, even without a power failure."""
     outcome = run_with(MemoryFile, "sync", lambda file: None)

@@ -293,6 +293,7 @@ async def test_stopping_freshly_started_client_is_not_reported_as_crash(tmp_path
     assert clients.harness_errors == []
 
 
+@pytest.mark.release
 async def test_stopped_client_sends_no_unrecorded_requests(tmp_path, new_cluster):
     """When a fault-injection run ends, its clients must exit at once and leave their locks to expire.
 

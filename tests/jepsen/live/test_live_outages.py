@@ -79,7 +79,7 @@ async def test_proxy_routes_requests_round_robin_and_skips_a_node_that_is_down()
         assert await ask(2) == [second, second]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("loses", [False, True])
 async def test_lock_lost_by_a_healthy_holder_during_an_outage_is_reported_as_a_failure(
     monkeypatch: pytest.MonkeyPatch, loses: bool

@@ -77,7 +77,7 @@ def test_workers_charge_nothing_twice_when_mysql_is_killed_under_load(
     assert re.search(r"\b[1-9]\d* movements", done.stdout), done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(740)
 def test_nemesis_injects_no_faults_into_a_redis_server_supplied_by_the_user(
     tmp_path: Path, redis_url: str
@@ -90,6 +90,7 @@ def test_nemesis_injects_no_faults_into_a_redis_server_supplied_by_the_user(
     assert "failover " not in done.stdout
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("redis_server")
 async def test_failover_fault_is_skipped_if_the_replica_is_not_missing_any_grant(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path

@@ -47,6 +47,7 @@ def test_library_simulation_reports_long_turns_without_a_limit(monkeypatch):
     assert "behind long turns" in violation
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("scenario", "scripts", "owner", "method", "symptom"),
     [
@@ -69,6 +70,7 @@ def test_observer_reports_every_leader_through_outages_and_cancelled_reads():
     assert check_runs(observe_election, 0, 50) == []
 
 
+@pytest.mark.release
 def test_observer_workload_reports_an_observer_that_raises_in_an_outage(monkeypatch):
     monkeypatch.setattr(election, "_may_pass", lambda _: False)
     (violation,) = check_runs(observe_election, 0, 50)

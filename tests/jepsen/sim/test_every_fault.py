@@ -43,7 +43,7 @@ def fires(kinds: tuple[str, ...], workload: str = "") -> set[str]:
     return fired
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("group", range(0, len(KINDS), TOGETHER))
 def test_every_fault_kind_fires_within_few_seeds(group: int) -> None:
     kinds = KINDS[group : group + TOGETHER]
@@ -56,7 +56,7 @@ def test_snapshot_chunk_loss_fires_under_every_workload(workload: str) -> None:
     assert fires(("lost-chunks",), workload) == {"lost-chunks"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_cluster_of_two_versions_is_upgraded_node_by_node() -> None:
     assert fires(("upgrade", "kill")) == {"upgrade", "kill"}
 
@@ -84,7 +84,7 @@ def test_membership_changes_cause_no_violation_with_the_stream_based_peer_transp
     assert (outcome.reasons, set(outcome.fired)) == ([], set(MEMBERSHIP_KINDS))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_disk_fault_does_not_excuse_a_programming_error(monkeypatch):
     tick = Kernel.tick
 

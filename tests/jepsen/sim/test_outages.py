@@ -73,7 +73,13 @@ def run_faults(faults: tuple[Fault, ...], run_options: RunOptions | None = None)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mutant", SCENARIOS)
+@pytest.mark.parametrize(
+    "mutant",
+    [
+        pytest.param(each, marks=[] if each == "waits-for-timeouts" else pytest.mark.release)
+        for each in SCENARIOS
+    ],
+)
 def test_cluster_stays_available_in_an_outage_only_with_the_safeguard_for_that_outage(
     mutant: str,
 ) -> None:
@@ -86,7 +92,7 @@ def test_cluster_stays_available_in_an_outage_only_with_the_safeguard_for_that_o
     assert re.search(violation, reverted.reasons[0]), reverted.reasons
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_run_without_quorum_grants_nothing_and_is_deterministic() -> None:
     """A simulated cluster without a working majority must grant no locks, and a repeated simulation must be identical.
 
@@ -105,7 +111,7 @@ def test_run_without_quorum_grants_nothing_and_is_deterministic() -> None:
     assert first.trace_hash == second.trace_hash
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_checker_tolerates_a_late_grant_only_if_it_saw_the_client_use_a_dead_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -72,6 +72,7 @@ def test_release_without_an_answer_is_reported(monkeypatch: pytest.MonkeyPatch) 
     assert "has waited for an answer since" in run_faults(isolate(0, 3, 8)).reasons[0]
 
 
+@pytest.mark.release
 def test_nothing_is_demanded_without_a_majority() -> None:
     result = run_faults(isolate(0, 3, 18), isolate(1, 3, 18), pace=1)
     assert not [each for each in result.reasons if not each.startswith("only ")]

@@ -94,7 +94,7 @@ def test_run_that_stops_at_a_violation_gives_no_further_reason(raises):
     assert "<path class='first'" in render_page(summary)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_final_check_that_uses_up_its_time_is_a_violation(monkeypatch):
     monkeypatch.setattr(verdict, "FINAL_CHECK_TIMEOUT", 0)
     result = run(1, run_options=SHORT, fault_seconds=0.1)

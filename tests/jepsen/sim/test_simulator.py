@@ -136,7 +136,7 @@ def test_time_spent_in_loop_turn_delays_later_timers() -> None:
     assert seen == [("end of the turn", 60), ("next turn", 60), ("timer", 161)]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("delay", [0, 1])
 def test_livelock_aborts_simulation(delay: int) -> None:
     world = World()

@@ -37,14 +37,14 @@ def inspect_closely_after(kind):
     return run(1, run_options=options, fault_seconds=6.5), readiness
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_readiness_check_tolerates_unready_nodes_during_a_leadership_transfer():
     result, readiness = inspect_closely_after("hand-over")
     assert not all(readiness)
     assert (result.verdict, result.reasons) == ("valid", [])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_readiness_check_reports_an_unready_node_in_a_healthy_cluster():
     with mock.patch.object(Node, "is_ready", False):
         result, _ = inspect_closely_after("wall-jump")

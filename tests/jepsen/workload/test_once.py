@@ -236,7 +236,7 @@ def test_reconcilers_finish_every_payment_under_worker_provider_and_node_faults(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.release)])
 def test_payments_stay_valid_during_an_upgrade_from_an_older_format_level(seed: int) -> None:
     outcome = run(
         seed, run_options=RunOptions(workload=ONCE, kinds=("upgrade",)), fault_seconds=6.0
@@ -245,7 +245,7 @@ def test_payments_stay_valid_during_an_upgrade_from_an_older_format_level(seed: 
     assert outcome.fired["upgrade"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_provider_and_ledger_agree_under_worker_provider_and_node_faults() -> None:
     run_options = RunOptions(workload=WITH_OPERATOR, kinds=("kill-leader", "halves", "slow-client"))
     expected = {
@@ -304,7 +304,7 @@ def test_payment_checker_detects_mutant(mutant: str, violation: str) -> None:
     assert any(violation in reason for outcome in outcomes for reason in outcome.reasons)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("node_processes")
 @pytest.mark.timeout(740)
 def test_provider_and_ledger_agree_on_real_processes(tmp_path: Path) -> None:

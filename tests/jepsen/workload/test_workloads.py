@@ -35,7 +35,7 @@ def test_seeds_select_every_workload_except_the_deliberately_incorrect_ones() ->
     assert drawn[REDIS_PORT] > 3000 / 15
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_renewal_storm_workload_renews_many_sessions_at_once() -> None:
     run_options = RunOptions(workload=catalog.RENEW_STORM, kinds=("kill-leader", "pause-client"))
     outcome = run(1, run_options=run_options, fault_seconds=SECONDS)

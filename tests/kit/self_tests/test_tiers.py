@@ -36,9 +36,30 @@ FAST = ["test_plain", "test_seed[1]", "test_store[memory]"]
 FULL = ["test_indirect_fixture", "test_marked", "test_store[redis]"]
 RELEASE = ["test_long", "test_seed[2]"]
 
+MATRIX = """
+import pytest
 
-def run_suite(directory, *options, conftest=""):
-    (directory / "test_suite.py").write_text(SUITE)
+SERVERS = [
+    pytest.param(each, marks=pytest.mark.needs(f"{each}_server")) for each in ("mysql", "redis")
+]
+
+@pytest.mark.sampled("store")
+@pytest.mark.parametrize("store", ["memory", *SERVERS])
+@pytest.mark.parametrize("case", "abc")
+def test_matrix(case, store): ...
+
+@pytest.mark.sampled("store")
+@pytest.mark.parametrize("store", SERVERS)
+def test_single(store): ...
+"""
+
+
+def list_passed(lines):
+    return sorted(line.split()[0].partition("::")[2] for line in lines if " PASSED" in line)
+
+
+def run_suite(directory, *options, conftest="", suite=SUITE):
+    (directory / "test_suite.py").write_text(suite)
     (directory / "conftest.py").write_text(conftest)
     environment = {
         "PYTHONPATH": str(Path(__file__).parents[2]),
@@ -61,9 +82,22 @@ def run_suite(directory, *options, conftest=""):
     ],
 )
 def test_tier_option_selects_tests_by_their_fixtures_and_marks(tmp_path, options, expected):
-    lines = run_suite(tmp_path, *options)
-    passed = [line.split()[0].partition("::")[2] for line in lines if " PASSED" in line]
-    assert sorted(passed) == sorted(expected)
+    assert list_passed(run_suite(tmp_path, *options)) == sorted(expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        (["--tier=fast"], ["a-memory", "b-memory", "c-memory"]),
+        (["--tier=full"], ["a-mysql", "b-redis", "c-mysql", "mysql", "redis"]),
+        (["--tier=release"], ["a-redis", "b-mysql", "c-redis"]),
+        (["--tier=full", "-k", "redis"], ["b-redis", "redis"]),
+    ],
+)
+def test_sample_keeps_each_case_and_each_store_in_the_gate(tmp_path, options, expected):
+    passed = list_passed(run_suite(tmp_path, *options, suite=MATRIX))
+    assert [each.partition("[")[2].removesuffix("]") for each in passed] == expected
 
 
 @pytest.mark.slow

@@ -221,8 +221,17 @@ def check(handler: Handler, failure: str) -> None:
         assert not trial.unreached, f"{handler} has statements that this test does not reach"
 
 
+PAGES_IN_GATE = ("README.md", "docs/guide/once.md", "docs/guide/payments.md")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("page", sorted(PAGES.keys() | WITH_HANDLERS))
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(each, marks=[] if each in PAGES_IN_GATE else pytest.mark.release)
+        for each in sorted(PAGES.keys() | WITH_HANDLERS)
+    ],
+)
 def test_payment_examples_in_the_docs_charge_exactly_once_under_injected_failures(
     page: str,
 ) -> None:

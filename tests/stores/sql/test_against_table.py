@@ -380,22 +380,25 @@ MET_BY_PAYMENTS = {
     "exported first age",
     "imported",
 }
+KINDS = (Walk, PaymentWalk, SharingWalk)
+POSTGRES = pytest.mark.needs("postgres_server")
+MYSQL = pytest.mark.needs("mysql_server")
+MARIADB = pytest.mark.needs("mariadb_server")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("store", "seed", "kind"),
     [
-        *(("sqlite", seed, kind) for seed in range(2) for kind in (Walk, PaymentWalk, SharingWalk)),
-        pytest.param("postgres", 2, SharingWalk, marks=pytest.mark.needs("postgres_server")),
-        pytest.param("mysql", 3, SharingWalk, marks=pytest.mark.needs("mysql_server")),
-        pytest.param("postgres", 3, PaymentWalk, marks=pytest.mark.needs("postgres_server")),
+        *(("sqlite", 1, kind) for kind in KINDS),
+        *(pytest.param("sqlite", 0, kind, marks=pytest.mark.release) for kind in KINDS),
+        pytest.param("postgres", 2, SharingWalk, marks=POSTGRES),
+        pytest.param("mysql", 3, SharingWalk, marks=[MYSQL, pytest.mark.release]),
+        pytest.param("postgres", 3, PaymentWalk, marks=[POSTGRES, pytest.mark.release]),
         # This driver has no pipeline.
-        pytest.param("psycopg2", 4, Walk, marks=pytest.mark.needs("postgres_server")),
-        pytest.param("mysql", 5, PaymentWalk, marks=pytest.mark.needs("mysql_server")),
-        pytest.param(
-            "mariadb without a pipeline", 7, Walk, marks=pytest.mark.needs("mariadb_server")
-        ),
+        pytest.param("psycopg2", 4, Walk, marks=POSTGRES),
+        pytest.param("mysql", 5, PaymentWalk, marks=MYSQL),
+        pytest.param("mariadb without a pipeline", 7, Walk, marks=[MARIADB, pytest.mark.release]),
     ],
 )
 async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_table(

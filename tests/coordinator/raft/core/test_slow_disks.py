@@ -23,6 +23,7 @@ pytestmark = pytest.mark.slow
 
 
 class TestSlowLeader:
+    @pytest.mark.sampled("seconds", "interval")
     @pytest.mark.parametrize("seconds", [0.05, 0.35])
     @pytest.mark.parametrize("interval", [0.01, 0.25, 2.0])
     def test_slow_disk_leader_logs_cause_and_transfers_leadership_once(
@@ -108,6 +109,7 @@ class TestSlowLeader:
         assert cluster.leader not in (nodes[0], nodes[unfit], None)
         assert cluster.term == term + 1
 
+    @pytest.mark.sampled("first", "factor", "interval", "has_older_followers")
     @pytest.mark.parametrize("first", [0.002, 0.05, 0.33])
     @pytest.mark.parametrize("factor", [1.2, 2, 4, 30])
     @pytest.mark.parametrize("interval", [0.01, 0.25])
@@ -197,6 +199,7 @@ class TestSlowLeader:
 
 
 class TestBackoff:
+    @pytest.mark.sampled("seconds", "count")
     @pytest.mark.parametrize("seconds", [0.3, 0.5, 1.0, 2.0])
     @pytest.mark.parametrize("count", [3, 5])
     def test_uniformly_slow_disks_keep_the_leader_and_add_about_two_fsyncs_of_latency(
