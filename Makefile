@@ -1,4 +1,4 @@
-# The commands for contributors. Run `make` to list them.
+# The commands for contributors. Run `make` to list them: `##` describes a target, and `##@` begins a group.
 #
 # A fresh clone needs only make and Python 3.11 to 3.14. Each target installs its dependencies on first use, and records that in a
 # stamp file in $(VENV). They are installed again when pyproject.toml or constraints.txt changes.
@@ -35,59 +35,56 @@ TORTURE_MINUTES ?= 10
 # `make bench-publish` runs on this interpreter, in its own virtual environment.
 OPTIMIZED ?= /usr/bin/python3
 OPTIMIZED_VENV ?= .venv-optimized
+# `$(call write,SCRIPT,FILE)` saves the output of a script. Unlike a plain redirection, it keeps the file if the script fails.
+write = text=$$($(BIN)/python $(1)) && printf '%s\n' "$$text" >$(2)
 
 # Keep bytecode caching on. Without it, every node process that a test starts would spend half a second compiling Holdfast.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup programs gate-programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories transactions generated-clients torture live day machines conformance newest-postgres audit clean
+.PHONY: help install demo
+.PHONY: test quick generate format check docs clean
+.PHONY: setup programs gate-programs test-full test-release test-all conformance
+.PHONY: sim torture stories transactions mutants kill live soak
+.PHONY: bench bench-publish bench-harness
+.PHONY: packaging wheel lowest newest newest-postgres generated-clients day machines audit
+
+##@ Get started
 
 help: ## list these targets
-	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
+	@awk -F':.*## ' '/^##@ / {printf "%s%s:\n", gap, substr($$0, 5); gap = "\n"} \
+	  /^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
 install: $(VENV)/.ready-to-run ## create .venv with the client, the command, the server and the ledger
 
-setup: $(VENV)/.ready-with-servers ## create .venv with the tools for tests and checks, PostgreSQL and Redis
-
-programs: $(VENV)/.ready-with-servers ## install the other programs that tests need, such as MySQL, Chromium and RabbitMQ (needs Debian and root)
-	.ci/install-programs
-
-gate-programs: $(VENV)/.ready-with-servers ## install only the programs of the full tier
-	.ci/install-programs --gate
-
 demo: $(VENV)/.ready-to-run ## run payments through `payment` under faults; compare provider and ledger (MESSAGES=file)
 	$(BIN)/holdfast demo $(if $(MESSAGES),--messages "$(MESSAGES)") $(ARGS)
+
+##@ Make a change
 
 # The fast tier rarely waits, so a third worker would only add the time that it needs to collect the tests.
 test: WORKERS = 2
 test: $(VENV)/.ready-to-develop ## run the fast tier: about two minutes on two cores, and only Python (ARGS="-k name" selects tests)
 	$(PYTEST) --tier fast $(ARGS)
 
-test-full: $(VENV)/.ready-with-servers ## run the full tier: clusters, database servers, a browser and the default seeds
-	$(PYTEST) --tier full $(ARGS)
-
-test-release: $(VENV)/.ready-with-servers ## run the release tier: the tests that `.ci/run` leaves out unless it gets --all
-	$(PYTEST) --tier release $(ARGS)
-
-test-all: $(VENV)/.ready-with-servers ## run all three tiers
-	$(PYTEST) $(ARGS)
-
 quick: test ## the same as `make test`
 
-packaging: wheel lowest ## run `make wheel`, `make lowest`, and the fast tier of `make newest`
-	@$(MAKE) --no-print-directory newest ARGS="--tier fast"
+# The record of the version follows openapi.yaml, from which it is read. The pictures are last, because an outdated diagram needs d2.
+# The stored data of earlier releases in tests/fixtures must never be made again, so its tools do not belong here.
+generate: $(VENV)/.ready-to-develop ## rewrite every generated file from its source; then read the diff
+	$(BIN)/python tools/wire_types.py
+	$(call write,tools/pages/capabilities_page.py,docs/reference/capabilities.md)
+	$(call write,tools/pages/configuration_page.py,docs/reference/configuration.md)
+	$(call write,deploy/monitoring/make_dashboard.py,deploy/monitoring/dashboard.json)
+	$(call write,tests/demo/sample.py,coordinator/holdfast_demo/sample_messages.jsonl)
+	cp deploy/monitoring/alerts.yml deploy/helm/holdfast/alerts.yml
+	HOLDFAST_WRITE_TRANSCRIPTS=1 $(BIN)/pytest --quiet tests/table/test_transcripts.py
+	$(BIN)/python tools/version_record.py update
+	$(BIN)/python tools/pages/pictures.py
 
-wheel: $(BIN)/python ## install a wheel into a new environment, and run a cluster and the demo from it
-	PYTHON=$(abspath $(BIN))/python tools/first_minute.sh wheel
-
-lowest: $(VENV)/.ready-to-develop ## install the lowest declared dependency versions and take locks on a cluster
-	$(BIN)/python tools/lowest_versions.py
-
-newest: $(VENV)/.ready-for-newest ## test the client and the snapshot's fork on the newest supported Python, from the PATH or else conda-forge
-	@$(VENV)/newest/bin/python --version
-	$(NEWEST_PYTEST) $(NEWEST_TESTS); status=$$?; \
-	$(subst --tier fast,,$(NEWEST_PYTEST)) --numprocesses 0 $(NEWEST_FORK_TESTS) || status=1; \
-	$(NEWEST_PYTEST) $(NEWEST_CONTRIB_TESTS) && exit $$status
+format: $(VENV)/.ready-to-develop ## format the code and apply automatic lint fixes
+	$(BIN)/ruff check --fix .
+	$(BIN)/ruff format .
 
 # Run every tool even if an earlier one fails, so that one run reports all problems.
 check: $(VENV)/.ready-to-develop ## check style, types, import layers, spelling and security
@@ -104,9 +101,63 @@ docs: $(VENV)/.ready-to-develop ## build the manual into build/site; broken link
 	PATH="$(abspath $(BIN)):$$PATH" zensical build --strict --clean
 	@echo "To read it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
-format: $(VENV)/.ready-to-develop ## format the code and apply automatic lint fixes
-	$(BIN)/ruff check --fix .
-	$(BIN)/ruff format .
+clean: ## remove caches and build output, but keep .venv and data
+	rm -rf .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis .mutants .cache build dist
+	find . -name __pycache__ -type d -not -path './$(VENV)/*' -prune -exec rm -rf {} +
+
+##@ Run the slower tests
+
+setup: $(VENV)/.ready-with-servers ## create .venv with the tools for tests and checks, PostgreSQL and Redis
+
+programs: $(VENV)/.ready-with-servers ## install the other programs that tests need, such as MySQL, Chromium and RabbitMQ (needs Debian and root)
+	.ci/install-programs
+
+gate-programs: $(VENV)/.ready-with-servers ## install only the programs of the full tier
+	.ci/install-programs --gate
+
+test-full: $(VENV)/.ready-with-servers ## run the full tier: clusters, database servers, a browser and the default seeds
+	$(PYTEST) --tier full $(ARGS)
+
+test-release: $(VENV)/.ready-with-servers ## run the release tier: the tests that `.ci/run` leaves out unless it gets --all
+	$(PYTEST) --tier release $(ARGS)
+
+test-all: $(VENV)/.ready-with-servers ## run all three tiers
+	$(PYTEST) $(ARGS)
+
+conformance: $(VENV)/.ready-with-servers ## run one suite on memory, SQLite, PostgreSQL, MySQL, MariaDB, Redis and a cluster
+	$(BIN)/pytest tests/conformance $(ARGS)
+	$(BIN)/pytest tests/conformance --general-sql -k "sqlite or postgres" $(ARGS)
+
+##@ Search for bugs
+
+sim: $(VENV)/.ready-to-develop ## simulate 30 seeds, which must reach every probe, and run the state machine test of Raft
+	$(BIN)/python -m holdfast_jepsen sim --seeds 30 --jobs 2
+	$(BIN)/pytest --quiet tests/jepsen/test_kernels.py -k "not shrunk and not shrinking"
+
+torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of invalid runs go to torture/
+	$(BIN)/python -m holdfast_jepsen sim --seeds 100000000 --minutes $(TORTURE_MINUTES) --jobs 2 \
+	  --start $$(date +%s) --keep-going --reports torture
+
+stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster for about five minutes; a failure shrinks to a short story
+	$(BIN)/python -m holdfast_jepsen stories --examples 600 $(ARGS)
+
+transactions: $(VENV)/.ready-with-servers ## run 26,000 generated database transactions with and without Holdfast, with a new seed
+	@seed=$$(date +%s); echo "To repeat this run: make transactions ARGS=--hypothesis-seed=$$seed"; \
+	HOLDFAST_TEST_TRANSACTIONS_SCALE=20 $(PYTEST) tests/contrib/generated --hypothesis-seed=$$seed $(ARGS)
+
+mutants: $(VENV)/.ready-to-develop ## inject random bugs into the core, and count those that the tests and the simulator find (ARGS="--count 60")
+	$(BIN)/python -m holdfast_jepsen mutants $(ARGS)
+
+kill: $(VENV)/.ready-to-develop ## kill nodes under load 200 times, and check that nothing acknowledged is lost (ARGS="--all --compaction --minutes 10")
+	$(BIN)/python tools/kill_loop.py $(ARGS)
+
+live: $(VENV)/.ready-with-servers ## kill, pause, partition and damage real nodes for five minutes (ARGS="--nemesis all --time 600 --nodes 5")
+	$(BIN)/python -m holdfast_jepsen live $(ARGS)
+
+soak: $(VENV)/.ready-to-develop ## run a mixed load with leader kills for 45 minutes; check books, rate, memory and descriptors
+	$(BIN)/python bench/soak.py $(ARGS)
+
+##@ Measure
 
 bench: $(VENV)/.ready-to-measure ## measure lock cycles and latency beside etcd and Redis (ARGS=--quick)
 	$(BIN)/python bench/run.py $(ARGS)
@@ -122,44 +173,30 @@ bench-harness: $(VENV)/.ready-to-develop ## measure the speed of the simulator a
 	$(BIN)/python bench/in_process/simulator.py
 	$(BIN)/python bench/in_process/checker.py
 
-mutants: $(VENV)/.ready-to-develop ## inject random bugs into the core, and count those that the tests and the simulator find (ARGS="--count 60")
-	$(BIN)/python -m holdfast_jepsen mutants $(ARGS)
+##@ Check a release
 
-conformance: $(VENV)/.ready-with-servers ## run one suite on memory, SQLite, PostgreSQL, MySQL, MariaDB, Redis and a cluster
-	$(BIN)/pytest tests/conformance $(ARGS)
-	$(BIN)/pytest tests/conformance --general-sql -k "sqlite or postgres" $(ARGS)
+packaging: wheel lowest ## run `make wheel`, `make lowest`, and the fast tier of `make newest`
+	@$(MAKE) --no-print-directory newest ARGS="--tier fast"
+
+wheel: $(BIN)/python ## install a wheel into a new environment, and run a cluster and the demo from it
+	PYTHON=$(abspath $(BIN))/python tools/first_minute.sh wheel
+
+lowest: $(VENV)/.ready-to-develop ## install the lowest declared dependency versions and take locks on a cluster
+	$(BIN)/python tools/lowest_versions.py
+
+newest: $(VENV)/.ready-for-newest ## test the client and the snapshot's fork on the newest supported Python, from the PATH or else conda-forge
+	@$(VENV)/newest/bin/python --version
+	$(NEWEST_PYTEST) $(NEWEST_TESTS); status=$$?; \
+	$(subst --tier fast,,$(NEWEST_PYTEST)) --numprocesses 0 $(NEWEST_FORK_TESTS) || status=1; \
+	$(NEWEST_PYTEST) $(NEWEST_CONTRIB_TESTS) && exit $$status
 
 newest-postgres: $(VENV)/.ready-with-servers ## run conformance and the tests of read-only roles on conda-forge's newest PostgreSQL
 	tools/newest_postgres.sh $(PYTEST) tests/conformance tests/stores/sql/test_readers.py -k postgres $(ARGS)
 
-kill: $(VENV)/.ready-to-develop ## kill nodes under load 200 times, and check that nothing acknowledged is lost (ARGS="--all --compaction --minutes 10")
-	$(BIN)/python tools/kill_loop.py $(ARGS)
-
-soak: $(VENV)/.ready-to-develop ## run a mixed load with leader kills for 45 minutes; check books, rate, memory and descriptors
-	$(BIN)/python bench/soak.py $(ARGS)
-
-sim: $(VENV)/.ready-to-develop ## simulate 30 seeds, which must reach every probe, and run the state machine test of Raft
-	$(BIN)/python -m holdfast_jepsen sim --seeds 30 --jobs 2
-	$(BIN)/pytest --quiet tests/jepsen/test_kernels.py -k "not shrunk and not shrinking"
-
-stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster for about five minutes; a failure shrinks to a short story
-	$(BIN)/python -m holdfast_jepsen stories --examples 600 $(ARGS)
-
-transactions: $(VENV)/.ready-with-servers ## run 26,000 generated database transactions with and without Holdfast, with a new seed
-	@seed=$$(date +%s); echo "To repeat this run: make transactions ARGS=--hypothesis-seed=$$seed"; \
-	HOLDFAST_TEST_TRANSACTIONS_SCALE=20 $(PYTEST) tests/contrib/generated --hypothesis-seed=$$seed $(ARGS)
-
-torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of invalid runs go to torture/
-	$(BIN)/python -m holdfast_jepsen sim --seeds 100000000 --minutes $(TORTURE_MINUTES) --jobs 2 \
-	  --start $$(date +%s) --keep-going --reports torture
-
-# This is separate from `make check`, because it needs a package index that publishes vulnerabilities, and many mirrors do not.
-# The script detects such a mirror by first looking up a package that is known to be vulnerable.
-audit: $(VENV)/.ready-to-develop ## look up known vulnerabilities of the pinned dependencies
-	@sh tools/audit.sh $(BIN)/pip-audit constraints.txt
-
-live: $(VENV)/.ready-with-servers ## kill, pause, partition and damage real nodes for five minutes (ARGS="--nemesis all --time 600 --nodes 5")
-	$(BIN)/python -m holdfast_jepsen live $(ARGS)
+generated-clients: $(VENV)/.ready-to-develop ## generate Go and Java clients from openapi.yaml, and take locks with each (needs Debian and a JDK)
+	@VENV=$(VENV) tools/install/get_go.sh
+	@VENV=$(VENV) tools/install/get_openapi_generator.sh
+	PATH="$(abspath $(VENV))/lib/go/bin:$$PATH" $(BIN)/python tools/generated_clients.py $(VENV)/lib/openapi-generator
 
 day: $(VENV)/.ready-to-develop ## run the operations scenario: rotations, restore, membership changes (needs root)
 	$(BIN)/python tools/day.py $(ARGS)
@@ -167,14 +204,12 @@ day: $(VENV)/.ready-to-develop ## run the operations scenario: rotations, restor
 machines: $(VENV)/.ready-to-run ## install, upgrade, replace and restore by the manual, under a real systemd (needs root and debootstrap)
 	PYTHONPATH=tools exec $(BIN)/python -m machines $(ARGS)
 
-generated-clients: $(VENV)/.ready-to-develop ## generate Go and Java clients from openapi.yaml, and take locks with each (needs Debian and a JDK)
-	@VENV=$(VENV) tools/install/get_go.sh
-	@VENV=$(VENV) tools/install/get_openapi_generator.sh
-	PATH="$(abspath $(VENV))/lib/go/bin:$$PATH" $(BIN)/python tools/generated_clients.py $(VENV)/lib/openapi-generator
+# This is separate from `make check`, because it needs a package index that publishes vulnerabilities, and many mirrors do not.
+# The script detects such a mirror by first looking up a package that is known to be vulnerable.
+audit: $(VENV)/.ready-to-develop ## look up known vulnerabilities of the pinned dependencies
+	@sh tools/audit.sh $(BIN)/pip-audit constraints.txt
 
-clean: ## remove caches and build output, but keep .venv and data
-	rm -rf .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis .mutants .cache build dist
-	find . -name __pycache__ -type d -not -path './$(VENV)/*' -prune -exec rm -rf {} +
+# The environments, which the targets above create on first use.
 
 $(BIN)/python:
 	@found=; \

@@ -1,7 +1,7 @@
 """Ensure that the version number rises whenever the format level or the public surface changes.
 
     python tools/version_record.py check          # the fast tier runs this too
-    python tools/version_record.py update         # record a change of the unreleased version
+    python tools/version_record.py update         # record a change of the unreleased version; `make generate` runs this
     python tools/version_record.py release        # record the version and mark it as released
     python tools/version_record.py open VERSION   # raise every copy of the version, and add its heading and its record
 
@@ -78,7 +78,7 @@ class Versions:
         recorded = json.loads(record.read_text()) if record.exists() else {}
         if not (changes := differences(recorded, present)):
             return
-        remedy = f"run `{COMMAND} update`, and commit the record"
+        remedy = "run `make generate`, and commit the record"
         if is_released:
             remedy = f"it is released, so raise the version with `{COMMAND} open VERSION`"
         summary = (

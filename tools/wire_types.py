@@ -1,4 +1,4 @@
-"""Generator of the schemas in openapi.yaml and of the types in wire.ts: `python tools/wire_types.py`.
+"""Generator of the schemas in openapi.yaml and of the types in wire.ts, which `make generate` runs.
 
 Each field comes from its msgspec type: bounds from the annotation (see `wire.document`), and the description from the docstring
 below the field. `wire_schemas.yaml` gives the types their published names.
@@ -41,7 +41,7 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 OPENAPI: Final = ROOT / "coordinator/holdfast_coordinator/http/openapi.yaml"
 TYPESCRIPT: Final = ROOT / "client/typescript/src/wire.ts"
 CATALOG: Final = yaml.safe_load((ROOT / "tools/wire_schemas.yaml").read_text())
-COMMAND: Final = "python tools/wire_types.py"
+COMMAND: Final = "make generate"
 REFERENCE_PREFIX: Final = "#/components/schemas/"
 NULL: Final = {"type": "null"}
 KNOWN_VALUES: Final = "x-extensible-enum"

@@ -1,4 +1,4 @@
-"""Generate the Grafana dashboard: `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`.
+"""Print the Grafana dashboard, which `make generate` saves as dashboard.json.
 
 dashboard.yml defines the panels, and this script converts them to Grafana's format.
 A test checks that dashboard.json is up to date.

@@ -1,7 +1,6 @@
 """The generator of the demo's sample messages.
 
-A test checks that the committed file matches `generate_sample()`. To change the sample, edit this file and run
-`python tests/demo/sample.py > coordinator/holdfast_demo/sample_messages.jsonl`.
+A test checks that the committed file matches `generate_sample()`. To change the sample, edit this file and run `make generate`.
 """
 
 from __future__ import annotations

@@ -395,7 +395,7 @@ def test_file_that_lists_the_same_refund_with_two_amounts_is_rejected(
 
 
 def test_committed_sample_matches_generator_output() -> None:
-    assert SAMPLE_FILE.read_text() == sample_as_json_lines()
+    assert SAMPLE_FILE.read_text() == sample_as_json_lines(), "run `make generate`"
 
 
 def test_sample_file_contains_charges_refunds_and_duplicate_messages() -> None:

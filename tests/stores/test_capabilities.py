@@ -17,11 +17,8 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "capabilities.md"
 
 
 def test_capabilities_page_matches_generated_output() -> None:
-    """The reference page of store capabilities must equal the output of the script that generates it.
-
-    Regenerate it with `python tools/pages/capabilities_page.py > docs/reference/capabilities.md`.
-    """
-    assert PAGE.read_text() == render_reference_page()
+    """The reference page of store capabilities must equal the output of the script that generates it."""
+    assert PAGE.read_text() == render_reference_page(), "run `make generate`"
 
 
 @pytest.mark.parametrize("name", capabilities.NAMES)

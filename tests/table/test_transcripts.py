@@ -15,8 +15,7 @@ continues boot 2, and `n1/1#7` is boot 1, sequence 7. Responses name their origi
 through the codec, the invariants are checked after each, and a second table, restored from a snapshot before every
 block, must give the same responses.
 
-To generate the responses of a new transcript, run this command and then REVIEW them:
-HOLDFAST_WRITE_TRANSCRIPTS=1 pytest tests/table/test_transcripts.py
+To generate the responses of a new transcript, run `make generate`, and then REVIEW them.
 """
 
 from __future__ import annotations
@@ -372,7 +371,7 @@ def test_machine_output_matches_transcript(story: Path) -> None:
     if os.environ.get("HOLDFAST_WRITE_TRANSCRIPTS"):
         story.write_text(performed)
     else:
-        assert performed == written
+        assert performed == written, "if the change is intended, run `make generate`"
 
 
 def test_transcript_folder_is_not_empty() -> None:

@@ -135,7 +135,7 @@ def test_new_field_or_setting_fails_the_check(developed, present, part, thing) -
 
 def test_change_of_an_unreleased_version_fails_until_it_is_recorded(developed) -> None:
     developed.update(SURFACE)
-    with pytest.raises(VersionError, match=r"lines: run `python tools/version_record\.py update`"):
+    with pytest.raises(VersionError, match=r"lines: run `make generate`"):
         developed.check(GROWN)
     developed.update(GROWN)
     developed.check(GROWN)

@@ -1,4 +1,4 @@
-"""Generator of docs/reference/configuration.md: `python tools/pages/configuration_page.py`.
+"""Generator of docs/reference/configuration.md, which `make generate` runs.
 
 Names, types and defaults come from the schema structs. Descriptions come from `SETTINGS`, or else from the attribute's
 docstring in its struct or in `ClusterConfig`. An undocumented setting is an error, and so is a `SETTINGS` entry for a

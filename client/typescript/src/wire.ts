@@ -1,6 +1,6 @@
 // The fields of the HTTP API that this client uses, under their names in openapi.yaml.
 
-// BEGIN GENERATED from the msgspec types by `python tools/wire_types.py`. Do not edit.
+// BEGIN GENERATED from the msgspec types by `make generate`. Do not edit.
 export interface Problem {
   status: number;
   detail: string;

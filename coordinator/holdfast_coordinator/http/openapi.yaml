@@ -1448,7 +1448,7 @@ components:
         application/msgpack: {schema: {$ref: "#/components/schemas/ReadRequest"}}
 
   schemas:
-    # BEGIN GENERATED from the msgspec types by `python tools/wire_types.py`. Do not edit.
+    # BEGIN GENERATED from the msgspec types by `make generate`. Do not edit.
     Age: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 9007199254740991, description: 'Only with `consistency=local`: the time since the node last knew that it had applied all commits; null if it never has.'}
     CheckpointNoteByKey:
       description: A map with one entry for each key.

@@ -55,11 +55,8 @@ def good() -> dict[str, Any]:
 
 
 def test_config_reference_matches_generated_output() -> None:
-    """The configuration reference in the documentation is generated, and must match its generator's current output.
-
-    To update it, run `python tools/pages/configuration_page.py > docs/reference/configuration.md`.
-    """
-    assert PAGE.read_text() == configuration_page.render_config_reference()
+    """The configuration reference in the documentation is generated, and must match its generator's current output."""
+    assert PAGE.read_text() == configuration_page.render_config_reference(), "run `make generate`"
 
 
 def test_config_reference_lists_environment_variables() -> None:

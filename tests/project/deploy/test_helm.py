@@ -285,12 +285,9 @@ def test_liveness_probe_uses_healthz_and_readiness_uses_readyz() -> None:
 
 
 def test_chart_alerts_match_monitoring_alerts_file() -> None:
-    """The Helm chart's copy of the Prometheus alerts must equal deploy/monitoring/alerts.yml.
-
-    Update it with `cp deploy/monitoring/alerts.yml deploy/helm/holdfast/`.
-    """
+    """The Helm chart's copy of the Prometheus alerts must equal deploy/monitoring/alerts.yml."""
     alerts = (KIT / "monitoring" / "alerts.yml").read_text()
-    assert (CHART / "alerts.yml").read_text() == alerts
+    assert (CHART / "alerts.yml").read_text() == alerts, "run `make generate`"
     rule = rendered(EVERYTHING)["PrometheusRule/locks-holdfast"]
     assert rule["spec"] == yaml.safe_load(alerts)
 

@@ -106,12 +106,9 @@ def test_runbook_mentions_only_exported_metrics(exported: frozenset[str]) -> Non
 
 
 def test_dashboard_json_matches_generator_output() -> None:
-    """The committed Grafana dashboard must equal the output of the script that generates it.
-
-    Regenerate it with `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`.
-    """
+    """The committed Grafana dashboard must equal the output of the script that generates it."""
     made = runpy.run_path(str(KIT / "monitoring" / "make_dashboard.py"))["render"]()
-    assert DASHBOARD.read_text() == made
+    assert DASHBOARD.read_text() == made, "run `make generate`"
 
 
 def test_dashboard_queries_only_exported_metrics(exported: frozenset[str]) -> None:

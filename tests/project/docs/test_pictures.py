@@ -15,7 +15,7 @@ def list_outdated() -> list[str]:
 
 
 def test_every_picture_is_drawn_from_its_current_source() -> None:
-    assert list_outdated() == [], "run: python tools/pages/pictures.py"
+    assert list_outdated() == [], "run `make generate`; a plot needs `make bench-publish`"
     assert {each.path for each in pictures.list_pictures()} == set(pictures.FOLDER.glob("*.svg"))
 
 
