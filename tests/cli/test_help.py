@@ -46,6 +46,34 @@ def test_help_fits_into_80_columns(words: tuple[str, ...]) -> None:
     assert narrow.split() == shown(words, 1000).split()
 
 
+def read_sections() -> dict[str, list[str]]:
+    """Return the names of the commands under each title of `holdfast --help`."""
+    paragraphs = shown((), 80).partition("\nOptions:\n")[2].split("\n\n")[1:]
+    sections = (paragraph.splitlines() for paragraph in paragraphs)
+    return {title: [row.split()[0] for row in rows] for title, *rows in sections}
+
+
+def test_help_lists_every_command_once_under_a_task() -> None:
+    sections = read_sections()
+    assert sorted(name for names in sections.values() for name in names) == sorted(command.commands)
+    assert "Other commands:" not in sections, "add the command to _COMMANDS_BY_TASK in cli/app.py"
+
+
+def test_help_lists_plugins_last_and_omits_hidden_and_absent_commands(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    installed = {
+        "audit": click.Command("audit", help="Audit the locks."),
+        "lock": command.commands["lock"],
+        "secret": click.Command("secret", hidden=True),
+    }
+    monkeypatch.setattr(command, "commands", installed)
+    assert list(read_sections().items()) == [
+        ("Run a command under a lock:", ["lock"]),
+        ("Other commands:", ["audit"]),
+    ]
+
+
 @pytest.mark.parametrize("words", RUN_SOMETHING)
 def test_help_lists_exit_codes_for_commands_that_run_processes(words: str) -> None:
     assert "Exit codes:" in shown(tuple(words.split()), 80)

@@ -10,7 +10,7 @@ import re
 import signal
 import sys
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -62,6 +62,19 @@ Shell completion (use zsh_source or fish_source for those shells):
   eval "$(_HOLDFAST_COMPLETE=bash_source holdfast)"
 """
 
+_COMMANDS_BY_TASK: Final = {
+    "Try Holdfast": "up demo",
+    "Run a command under a lock": "lock once elect",
+    "Inspect and release locks": "ls show explain watch history ui force",
+    "Finish work in doubt, and keep its records": "closed reconcile resolve verification records",
+    "Choose and check a store": "capabilities sql-schema doctor",
+    "Set up a cluster": "init config credential serve found",
+    "Operate a cluster": "status reload limits members step-down",
+    "Back up and repair a cluster": "backup restore replace-node journal snapshot",
+}
+"""The sections of the help's list of commands."""
+_OTHER_COMMANDS: Final = "Other commands"
+"""The last section, for the commands that other packages register."""
 
 _COMMON_OPTIONS: Final = ("--endpoints", "--ca", "--cert", "--key", "--bearer-file", "--json")
 """Options that most subcommands accept."""
@@ -88,6 +101,8 @@ _TABLE_MARKER: Final = "\b"
 _FIRST_COLUMN_PATTERN: Final = re.compile(r"^(?:Exit codes: |\s*\S+(?: \S+)*?  +)(?=\S)")
 """A pattern that matches the first column of a help table's row and the spaces after it."""
 _INDENT_MAX: Final = 30
+_MARGINS: Final = 6
+"""The columns that click keeps free around the name and the summary of a command."""
 
 
 class HelpFormatter(click.HelpFormatter):
@@ -181,10 +196,34 @@ class _LazyCommands(Mapping[str, click.Command]):
         return sum(1 for _ in self)
 
 
+def _group_by_task(names: Collection[str]) -> dict[str, list[str]]:
+    """Divide the names of commands among the sections of the help, and leave out empty sections."""
+    sections = {
+        task: [name for name in listed.split() if name in names]
+        for task, listed in _COMMANDS_BY_TASK.items()
+    }
+    placed = {name for section in sections.values() for name in section}
+    sections[_OTHER_COMMANDS] = [name for name in names if name not in placed]
+    return {title: section for title, section in sections.items() if section}
+
+
 class _RootGroup(click.Group):
     """The top-level command group, with the error handling that all commands share."""
 
     context_class = HelpContext
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands in one section for each task, with their summaries in one column."""
+        shown = {name: each for name, each in self.commands.items() if not each.hidden}
+        name_width = max(map(len, shown))
+        summary_width = formatter.width - name_width - _MARGINS
+        for title, names in _group_by_task(shown).items():
+            rows = [
+                (name.ljust(name_width), shown[name].get_short_help_str(summary_width))
+                for name in names
+            ]
+            with formatter.section(title):
+                formatter.write_dl(rows)
 
     @report_usage_errors_to_journal()
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
