@@ -73,7 +73,8 @@ NODE_WARM_UP_SECONDS: Final = 3.0
 NO_PIPELINE: Final = {
     "holdfast.stores.sql.connections.pipeline.enable_pipelines": "lambda *_: None"
 }
-UNCONTENDED: Final = "holdfast.stores.sql.uncontended"
+POSTGRES_PATH: Final = "holdfast.stores.sql.postgresql.fast_path"
+SQLITE_PATH: Final = "holdfast.stores.sql.sqlite.fast_path"
 FAST_PATHS: Final = {
     "client": {"holdfast.connection.requester.Requester.send_on_fast_path": "lambda *_: None"},
     "direct-stream": {"holdfast.blocking.thread_streams.STREAMS_MAX": "0"},
@@ -86,10 +87,10 @@ FAST_PATHS: Final = {
     "sql-pipeline": NO_PIPELINE,
     "mysql-pipeline": NO_PIPELINE,
     "sql-direct": {"holdfast.runtime.threads.DaemonThreadPool.is_ready": "False"},
-    "postgres-uncontended": {f"{UNCONTENDED}.postgresql.is_plain_request": "lambda _: False"},
-    "postgres-caller": {f"{UNCONTENDED}.postgresql.PostgresLocks.is_decided_by_server": "False"},
-    "sqlite-uncontended": {f"{UNCONTENDED}.sqlite.is_plain_request": "lambda _: False"},
-    "sqlite-wakeups": {"holdfast.stores.sql.connections.wake_sockets.IS_SUPPORTED": "False"},
+    "postgres-uncontended": {f"{POSTGRES_PATH}.is_plain_request": "lambda _: False"},
+    "postgres-caller": {f"{POSTGRES_PATH}.PostgresLocks.is_decided_by_server": "False"},
+    "sqlite-uncontended": {f"{SQLITE_PATH}.is_plain_request": "lambda _: False"},
+    "sqlite-wakeups": {"holdfast.stores.sql.sqlite.wake_sockets.IS_SUPPORTED": "False"},
     "redis-direct": {"holdfast.blocking.driver.can_call_directly": "lambda: False"},
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
 }
