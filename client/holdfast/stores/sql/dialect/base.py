@@ -62,8 +62,8 @@ class Dialect(ABC):
     * signs of lost data: `watch`, `identify_store`, `list_losses`
 
     The other methods have defaults. Those that run SQL assume RETURNING, so check them against the new database.
-    Outside this class, the time (`tables.now_ms`) and the marker's stamp (`markers.current_stamp`) have one spelling for each
-    database.
+    Outside this class, the time (`tables.now_ms`), the marker's stamp (`markers.current_stamp`) and `lookups.unindexed` have
+    one spelling for each database.
     """
 
     threads: ClassVar[int] = 8
