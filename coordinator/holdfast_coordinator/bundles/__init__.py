@@ -11,6 +11,7 @@ Mistakes to avoid:
   programs in `files/installer/` may use only what all supported releases have.
 * Moving `/opt/holdfast/bin`, or changing the module path or arguments of `machine_restore`. The scripts in operators' older bundles
   use them with a newer release.
+* Renaming `ClusterConfig.listening_node`. By that name, the installer recognizes a release that knows `HOLDFAST_LISTEN`.
 """
 
 from __future__ import annotations
