@@ -54,13 +54,13 @@ def test_healthy_cluster_recovers_from_a_single_fault_in_time_and_resets_its_tim
     liveness.calm_down(cluster)
 
 
-def test_rollback_guard_refuses_a_follower_that_is_known_to_have_lost_entries():
+def test_rollback_detector_refuses_a_follower_that_is_known_to_have_lost_entries():
     cluster = KernelCluster(Settings())
     leader = liveness.converge(cluster).node
     follower = next(each.node for each in cluster.members if each.node is not leader)
-    assert not leader.guard.is_refused(follower.name, follower.directory.id)
+    assert not leader.rollback_detector.is_refused(follower.name, follower.directory.id)
     leader.registry.record_lost_entries(follower.name)
-    assert leader.guard.is_refused(follower.name, follower.directory.id)
+    assert leader.rollback_detector.is_refused(follower.name, follower.directory.id)
 
 
 def test_same_settings_and_faults_give_the_same_history():

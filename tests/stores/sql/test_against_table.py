@@ -176,9 +176,9 @@ class Walk:
             body = {"key": key, "token": closed["token"], "reason": "r", "operator": "o"}
             seen = closed["result"] or closed.get("doubt", {}).get("note", "")
             whole = {"recorded": seen, "pending": self.draw.choice(("no", "yes", "overdue"))}
-            guard = self.draw.choice(({}, {"recorded": seen}, {"recorded": ""}, whole))
-            for _ in range(1 + len(guard)):
-                await self.call("/locks/resolve", **body, **how, **guard)
+            condition = self.draw.choice(({}, {"recorded": seen}, {"recorded": ""}, whole))
+            for _ in range(1 + len(condition)):
+                await self.call("/locks/resolve", **body, **how, **condition)
 
     async def end(self, _: int) -> None:
         if self.draw.random() < 0.3:
@@ -330,9 +330,9 @@ class SharingWalk(Walk):
         holders = (await self.call("/locks/read", key=key))["holders"]
         if holders and holders[0]["mode"] == "exclusive":
             token = holders[0]["token"]  # how an earlier hold ended is not kept
-        guard = self.draw.choice(({"token": token}, {"token": token}, {}))
+        condition = self.draw.choice(({"token": token}, {"token": token}, {}))
         for _ in range(2):
-            await self.call("/locks/force-release", key=key, reason="r", operator="o", **guard)
+            await self.call("/locks/force-release", key=key, reason="r", operator="o", **condition)
 
     async def close(self, _):
         await self.call("/sessions/close", session=self.session)
