@@ -42,8 +42,8 @@ outcomes["warnings"] = warnings.filter((each) => each.includes("cut off")).lengt
 // The standby thread needs the credentials too. Only it renews here, and at once, because the clock jumps as the session opens.
 const [ttlMs, readClock, { request }] = [600_000, performance.now.bind(performance), https];
 const jump = () => (performance.now = () => readClock() + ttlMs / 2);
-https.request = (url, options) => {
-  const sent = request(url, options);
+https.request = (options) => {
+  const sent = request(options);
   if (options.path === "/v1/sessions/renew") sent.end = () => {};
   return sent.on("response", (response) => response.on("end", jump));
 };
