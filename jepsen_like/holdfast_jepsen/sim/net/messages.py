@@ -52,7 +52,7 @@ class MessageTransport:
 
     # The part of `PeerNetwork` that seeds use. Their processes are killed, and never shut down.
 
-    async def start(self) -> None:
+    async def start(self, _listen: tuple[str, int]) -> None:
         """Let the network connect this process to its peers."""
         self._network.transports[self.process.name] = self
 
