@@ -106,6 +106,27 @@ def test_new_node_does_not_get_the_ports_of_a_stopped_neighbour(
     assert "the machine of n2" in refusal if is_refused else refusal is None
 
 
+def test_known_node_with_a_mistyped_setting_is_refused(write_files, monkeypatch):
+    files = write_files(HERE)
+    monkeypatch.setenv("HOLDFAST_LISTEN", ELSEWHERE)
+    assert f"correct HOLDFAST_LISTEN={ELSEWHERE}" in find_refusal(files, files)
+
+
+def test_second_node_of_a_machine_needs_its_address_there_or_a_setting_of_its_own(
+    write_files, monkeypatch, ports
+):
+    """With one public address and a forwarded port for each node, any bundle could listen on any of the machines."""
+    behind_nat = write_files(ELSEWHERE, shares_ports=False)
+    direct = write_files(HERE, shares_ports=False, folder="direct")
+    for files in (behind_nat, direct):
+        (files / "neighbours/n2").write_text(f"{WILDCARD}\n")
+    monkeypatch.setenv("HOLDFAST_LISTEN", WILDCARD)
+    assert f"the machine of n2, and it does not have {ELSEWHERE}" in find_refusal(behind_nat)
+    assert find_refusal(direct) is None
+    monkeypatch.setenv("HOLDFAST_LISTEN", f"http={WILDCARD}:{ports[0]},raft={WILDCARD}:{ports[1]}")
+    assert find_refusal(behind_nat) is None
+
+
 def test_node_behind_nat_gets_no_release_that_ignores_its_setting(write_files, monkeypatch):
     monkeypatch.setattr(check_addresses, "KNOWS_VARIABLE", False)
     monkeypatch.setenv("HOLDFAST_LISTEN", HERE)

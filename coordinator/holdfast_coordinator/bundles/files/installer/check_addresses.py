@@ -9,7 +9,10 @@ this machine, with that node's HOLDFAST_LISTEN. INSTALLED_FILES is given if the 
     is new here   error                                               error
     is set up     error, or a warning if the address has not changed  not checked
 
-The warning is for a floating address, or a name that does not resolve at the moment.
+The warning is for an announced address that floats, or a name that does not resolve at the moment.
+
+A wildcard can be bound on every machine, and so can any address with `ip_nonlocal_bind`. So a node joins another node's
+machine only if that machine really has its announced address, or gives it a HOLDFAST_LISTEN of its own.
 
 The program runs as the service, with the release that the node will get. So it uses only what every release since 0.2.0 has.
 """
@@ -20,6 +23,7 @@ import errno
 import os
 import socket
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -46,6 +50,22 @@ def list_addresses(folder: Path, name: str, environ: Mapping[str, str]) -> list[
     except config.ConfigError:
         return []  # no evidence about the machine; install.sh checks the configuration next, and reports its errors
     return [each for each in (node.http, node.raft, node.redis) if each is not None]
+
+
+def list_announced(folder: Path, name: str) -> list[config.Address]:
+    """Return the addresses that the files in `folder` give the node `name`, whatever this machine's setting says."""
+    return list_addresses(folder, name, {**os.environ, VARIABLE: ""})
+
+
+def is_on_this_machine(address: config.Address) -> bool:
+    """Return whether an interface has the host of `address`. Only then is there a route from it; no packet is sent."""
+    with suppress(OSError):
+        for family, kind, _, _, own in socket.getaddrinfo(address.host, 0, type=socket.SOCK_DGRAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind(own)
+                probe.connect(probe.getsockname())
+                return True
+    return False
 
 
 def find_bind_error(host: str, port: int) -> OSError | None:
@@ -101,6 +121,14 @@ def check_new_node(name: str, addresses: Sequence[config.Address], files: Path) 
                     f"takes its place, first disable holdfast@{file.name}, and move its data directory away. If both run here, "
                     f"give each its own ports, in cluster.yml or with {VARIABLE} in a drop-in of its unit"
                 )
+        has_own_setting = os.environ.get(VARIABLE, "") not in ("", environ[VARIABLE])
+        announced = list_announced(files, name)
+        absent = [each for each in announced if not is_on_this_machine(each)]
+        if absent and not has_own_setting:
+            sys.exit(
+                f"this is the machine of {file.name}, and it does not have {absent[0].host}, the address of {name}. If both run "
+                f"here, name the ports of {name} with its own {VARIABLE}, in a drop-in of its unit"
+            )
     for address in addresses:
         error = find_bind_error(address.host, address.port)
         if error is not None and error.errno == errno.EADDRINUSE:
@@ -110,7 +138,7 @@ def check_new_node(name: str, addresses: Sequence[config.Address], files: Path) 
 def check_known_node(
     name: str, addresses: Sequence[config.Address], installed: Sequence[config.Address]
 ) -> None:
-    """Exit with the reason if a node of this machine would get an address that it cannot use. `installed` are its present ones."""
+    """Exit with the reason if a node of this machine would get an address that it cannot use. It announces `installed`."""
     present_hosts = {each.host for each in installed or addresses}
     is_setting_ignored = bool(os.environ.get(VARIABLE)) and not KNOWS_VARIABLE
     if is_setting_ignored:
@@ -132,7 +160,7 @@ def main(name: str, files: str, installed_files: str | None = None) -> None:
     if installed_files is None:
         check_new_node(name, addresses, Path(files))
     else:
-        check_known_node(name, addresses, list_addresses(Path(installed_files), name, os.environ))
+        check_known_node(name, addresses, list_announced(Path(installed_files), name))
 
 
 if __name__ == "__main__":
