@@ -114,13 +114,13 @@ def test_ls_in_a_terminal_keeps_long_keys_and_owners_whole(held_locks, show_in_t
     assert [measure_text(row.partition("17")[0]) for row in rows] == [30] * 3
 
 
-def test_ls_in_a_pipe_only_appends_the_number_of_several_holders(held_locks):
+def test_ls_in_a_pipe_counts_further_holders_without_a_further_field(held_locks):
     assert run("ls").stdout.splitlines() == [
-        "KEY      TOKEN  OWNER       LEFT  WAITING",
-        "api      2      worker-2   4.2 s        0  (2 holders)",
-        "catalog  100    reader     4.2 s        0  (100000 holders)",
-        r"plain    1      a\x1b[2Jb  4.2 s        0",
-        "wanted   -      -              -        1",
+        "KEY      TOKEN  OWNER            LEFT  WAITING",
+        "api      2      worker-2(+1)    4.2 s        0",
+        "catalog  100    reader(+99999)  4.2 s        0",
+        r"plain    1      a\x1b[2Jb       4.2 s        0",
+        "wanted   -      -                   -        1",
     ]
 
 

@@ -42,8 +42,8 @@ def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool
     HELD is the time since the grant, and LEFT what remains of the lease unless it is renewed. For a semaphore or a shared lock,
     the list gives the number of holders and the oldest of them; `holdfast show KEY` names more.
 
-    A file or a pipe gets one row for each key, with its oldest holder and without HELD. If a key has several holders, their
-    number follows the last column.
+    A file or a pipe gets one row for each key, with its oldest holder and without HELD. If a key has further holders, OWNER
+    ends with their number, as in worker-1(+2).
     """
     page = call_client_or_exit(
         endpoints, lambda client: client.list_locks(prefix, limit=limit, after=after)
@@ -89,24 +89,18 @@ def _build_holder_row(holder: holdfast.Holder, key: str = "", waiting: str = "")
 
 
 def _print_row_per_key(locks: Sequence[holdfast.LockInfo]) -> None:
-    """Print the table that programs read. It names a key's oldest holder, and counts several holders after the last column."""
+    """Print the table that programs read. It names a key's oldest holder, and counts the others in the same word."""
     table = create_table(
         "KEY", "TOKEN", "OWNER", "LEFT", "WAITING", right_aligned={"LEFT", "WAITING"}
     )
     for lock in locks:
         holder = lock.holders[0] if lock.holders else None
-        count = count_holders(lock)
+        others = f"(+{count - 1})" if (count := count_holders(lock)) > 1 else ""
         table.add_row(
             escape_unprintable(lock.key),
             str(holder.token) if holder else "-",
-            escape_unprintable(holder.owner or "-") if holder else "-",
+            escape_unprintable(holder.owner or "-") + others if holder else "-",
             f"{holder.remaining:.1f} s" if holder else "-",
             str(lock.queue_length),
-            *([f"({count} holders)"] if count > 1 else []),
         )
-    console = create_console()
-    with console.capture() as rendered:
-        console.print(table)
-    has_counts = any(count_holders(lock) > 1 for lock in locks)
-    for line in rendered.get().splitlines():
-        click.echo(line.rstrip(" ") if has_counts else line, color=True)
+    create_console().print(table)
