@@ -47,9 +47,13 @@ def test_first_executable_script_in_path_runs(tmp_path, monkeypatch):
     assert Path("arguments").read_text() == f"{folders[1]}/job|"
 
 
-@pytest.mark.parametrize("head", [b"\x7fELF\2\1\1" + bytes(57), b"MZ\x90\0"], ids=["ELF", "PE"])
-def test_binary_for_another_machine_exits_126_and_leaves_no_doubt(head):
-    write_program(Path("job"), head + b"\n" + SCRIPT)
+@pytest.mark.parametrize(
+    "content",
+    [b"\x7fELF\2\1\1" + bytes(57) + b"\n" + SCRIPT, b"MZ\x90\0\n" + SCRIPT, b""],
+    ids=["ELF", "PE", "empty"],
+)
+def test_empty_file_or_binary_for_another_machine_exits_126_and_leaves_no_record(content):
+    write_program(Path("job"), content)
     refused = run("once", "--ttl=60", "k", "./job")
     assert refused.exit_code == 126
     assert "not a program for this kind of machine" in refused.stderr

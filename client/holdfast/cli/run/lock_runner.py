@@ -330,7 +330,7 @@ def report_error(error: holdfast.HoldfastError) -> int:
 def _explain_start_failure(command: tuple[str, ...], error: OSError) -> str:
     """Return a hint for a file of an unknown format, or for a quoted shell line, which `consul lock` accepts."""
     if error.errno == errno.ENOEXEC:
-        return "; the file, or the interpreter in its #! line, is not a program for this kind of machine"
+        return "; the file, or the interpreter in its #! line, is empty or not a program for this kind of machine"
     is_line = len(command) == 1 and " " in command[0]
     return "; to run a shell command line, use: -- sh -c '...'" if is_line else ""
 

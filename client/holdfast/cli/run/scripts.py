@@ -33,6 +33,8 @@ def _is_plain_script(file: Path) -> bool:
         if not file.is_file():  # opening a named pipe would block
             return False
         with file.open("rb") as content:
-            return _FORMAT_MARK.match(content.read(_HEAD_BYTES)) is None
+            head = content.read(_HEAD_BYTES)
     except OSError:  # a shell could not read it either, but a binary may still run
         return False
+    # A shell would report success for an empty file, as a full disk leaves it, and `once` would record the work as done.
+    return bool(head) and _FORMAT_MARK.match(head) is None
