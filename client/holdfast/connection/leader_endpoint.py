@@ -68,6 +68,11 @@ class LeaderTracker:
             self._endpoints.set_leader(leader)
         self._switch_if_needed()
 
+    def forget_leader(self, leader: str) -> None:
+        """Stop trying to switch to `leader`, until a node reports it again."""
+        if self._leader == leader:
+            self._leader = ""
+
     def update_members(self, endpoint: str, addresses: list[str]) -> None:
         """Record the member addresses that the node at `endpoint` reported."""
         if self._endpoints is not None:

@@ -144,6 +144,10 @@ async def test_client_stays_if_the_named_leader_does_not_confirm(serve, fault):
     async with follow_hint(follower.url, named.url) as (endpoints, checks):
         await until(lambda: checks)
         assert (checks, endpoints.current) == ([False], follower.url)
+        # The follower may have become the leader, which sends no header. So only a further header starts another try.
+        await until(
+            lambda: all("to the leader" not in each.get_name() for each in asyncio.all_tasks())
+        )
 
 
 @pytest.mark.parametrize(
