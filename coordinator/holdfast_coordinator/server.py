@@ -21,7 +21,7 @@ import structlog
 from holdfast.runtime.boot_clock import boot_ns
 from holdfast.table.formats.levels import HIGHEST_LEVEL, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
-from holdfast_coordinator.config import ClusterConfig
+from holdfast_coordinator.config import Address, ClusterConfig
 from holdfast_coordinator.config.certificates import CertificateError, NotYetValidError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
 from holdfast_coordinator.http.server.connections import ConnectionListener
@@ -195,11 +195,9 @@ async def _serve(
     )
     listeners += [http.listener] if redis is None else [http.listener, redis.listener]
     if environ.get("HOLDFAST_LISTEN_ON_LOOPBACK") == "1":
-        for listener in filter(None, listeners):
-            try:
-                await listener.open("127.0.0.1", listener.port, socket.SOMAXCONN)
-            except OSError as error:
-                log.warning("not_on_loopback", node=name, port=listener.port, reason=str(error))
+        await _listen_on_loopback(name, http.listener, address)
+        if redis is not None:
+            await _listen_on_loopback(name, redis.listener, config.listening_node(name).redis)
     watchdog = StallWatchdog(name, http.listener, None if redis is None else redis.listener)
     watchdog.start()
     readiness = ReadinessLog(node)
@@ -229,6 +227,18 @@ async def _serve(
     await node.stop()
     log.info("stopped", node=name)
     return EXIT_OK if reason is None else EXIT_FAILED
+
+
+async def _listen_on_loopback(
+    name: str, listener: ConnectionListener | None, address: Address | None
+) -> None:
+    """Open the port of `listener` on 127.0.0.1 too, unless its own `address` includes that one."""
+    if listener is None or address is None or address.host in ("127.0.0.1", "0.0.0.0"):  # noqa: S104 - compared with, not bound
+        return
+    try:
+        await listener.open("127.0.0.1", listener.port, socket.SOMAXCONN)
+    except OSError as error:
+        log.warning("not_on_loopback", node=name, port=listener.port, reason=str(error))
 
 
 def _disconnect_clients_soon(listeners: Sequence[ConnectionListener | None]) -> None:

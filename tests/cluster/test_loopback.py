@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import socket
 import sys
 
 import aiohttp
@@ -61,7 +62,15 @@ async def test_node_listens_only_on_its_own_address_by_default(pod):
             await asyncio.open_connection("127.0.0.1", pod.url("n1").rpartition(":")[2])
 
 
-async def test_node_warns_and_serves_if_its_loopback_port_is_taken(new_cluster, monkeypatch):
+async def test_node_warns_and_serves_if_its_loopback_port_is_taken(pod, monkeypatch):
     monkeypatch.setenv("HOLDFAST_LISTEN_ON_LOOPBACK", "1")
-    async with new_cluster(nodes=1) as cluster:
-        await until(lambda: "not_on_loopback" in cluster.log("n1"))
+    with socket.create_server(("127.0.0.1", int(pod.url("n1").rpartition(":")[2]))):
+        async with pod:
+            await until(lambda: "not_on_loopback" in pod.log("n1"))
+
+
+async def test_node_that_listens_on_loopback_anyway_does_not_warn(new_cluster, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_LISTEN_ON_LOOPBACK", "1")
+    async with new_cluster(nodes=1, redis=True) as cluster:
+        await until(lambda: '"event": "ready"' in cluster.log("n1"))
+        assert "not_on_loopback" not in cluster.log("n1")
