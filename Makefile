@@ -201,7 +201,7 @@ generated-clients: $(VENV)/.ready-to-develop ## generate Go and Java clients fro
 day: $(VENV)/.ready-to-develop ## run the operations scenario: rotations, restore, membership changes (needs root)
 	$(BIN)/python tools/day.py $(ARGS)
 
-machines: $(VENV)/.ready-to-run ## install, upgrade, replace and restore by the manual, under a real systemd (needs root and debootstrap)
+machines: $(VENV)/.ready-to-run ## install, upgrade, replace and restore by the manual, under a real systemd (needs root, debootstrap and nft)
 	PYTHONPATH=tools exec $(BIN)/python -m machines $(ARGS)
 
 # This is separate from `make check`, because it needs a package index that publishes vulnerabilities, and many mirrors do not.
