@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 _AS_TOLD: Final = """
 import sys
 from pathlib import Path
-from holdfast.stores.sql.connections import files
+from holdfast.stores.sql.sqlite import files
 files.MOUNTS = Path(sys.argv.pop(1))
 """
 
