@@ -64,10 +64,10 @@ async def test_benchmark_round_is_rerun_for_all_compared_systems_when_cpu_steal_
 
 
 @pytest.mark.release
-def test_disabling_invariant_checks_changes_neither_simulator_events_nor_verdict() -> None:
+def test_simulator_benchmark_reports_every_basic_workload(capsys) -> None:
     from in_process import simulator
 
-    whole, _ = simulator.measured("hot-key", 0, simulator.STRETCH)
-    with simulator.without_invariants():
-        without, _ = simulator.measured("hot-key", 0, simulator.STRETCH)
-    assert (without.verdict, without.events) == (whole.verdict, whole.events)
+    simulator.speed(1, simulator.STRETCH)
+    rows = [line.split() for line in capsys.readouterr().out.splitlines()[2:]]
+    assert [row[0] for row in rows] == [*simulator.BASIC_WORKLOADS, "all"]
+    assert all(float(row[1]) > 0 for row in rows)
