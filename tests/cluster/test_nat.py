@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 import holdfast
-from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError, find_free_ports
+from holdfast_coordinator.local_cluster import LocalClusterError, find_free_ports
 from holdfast_jepsen.live.net import namespaces
 from holdfast_jepsen.live.net.network import CLIENTS
 from kit.command import holdfast_command, wait_for_healthy_members
@@ -22,7 +22,7 @@ from kit.proxy import Proxy
 from kit.requirements import cannot_run
 from kit.waiting import until
 
-pytestmark = [pytest.mark.usefixtures("node_processes"), pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 NAMES = ("n1", "n2", "n3")
 BEARER = "holdfast_the-operator-of-a-test"
@@ -36,17 +36,6 @@ access:
       bearer_sha256: ["{hashlib.sha256(BEARER.encode()).hexdigest()}"]
       may: [{{rights: [acquire, read, force, admin]}}]
 """
-
-
-class ClusterWithPrefixes(LocalCluster):
-    """A cluster that puts `prefixes[name]` before the command of a node."""
-
-    def __init__(self, directory, **options):
-        super().__init__(directory, **options)
-        self.prefixes = dict.fromkeys(self.names, ())
-
-    def build_command(self, name):
-        return (*self.prefixes[name], *super().build_command(name))
 
 
 async def serve_through_a_failover(cluster):
@@ -74,9 +63,11 @@ async def serve_through_a_failover(cluster):
 @pytest.mark.parametrize(
     "old_node", [None, pytest.param("n2", marks=pytest.mark.release)], ids=["new", "mixed"]
 )
-async def test_nodes_serve_behind_forwarded_ports(tmp_path, monkeypatch, checkout, old_node):
+async def test_nodes_serve_behind_forwarded_ports(
+    new_prefixed_cluster, monkeypatch, checkout, old_node
+):
     """The proxies stand for `docker run -p`. A node of 0.6.0 must not notice that its peers are behind them."""
-    cluster = ClusterWithPrefixes(tmp_path)
+    cluster = new_prefixed_cluster()
     async with contextlib.AsyncExitStack() as stack:
         for name in NAMES:
             if name == old_node:
@@ -123,14 +114,16 @@ def translate_addresses(network, public_hosts):
 
 @pytest.mark.release
 @pytest.mark.usefixtures("external_programs", "root_privileges")
-async def test_nodes_serve_behind_nat_once_they_are_told_where_to_listen(tmp_path, monkeypatch):
+async def test_nodes_serve_behind_nat_once_they_are_told_where_to_listen(
+    new_prefixed_cluster, tmp_path, monkeypatch
+):
     if (reason := namespaces.unavailable_reason()) or not shutil.which("nft"):
         cannot_run("nat", reason or "nft is missing; run `make programs`")
     public_hosts = {name: f"198.51.100.{number}" for number, name in enumerate(NAMES, 1)}
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     tls = holdfast.tls_context(ca_file=tmp_path / "ca.pem")
-    cluster = ClusterWithPrefixes(tmp_path, settings=SECURITY, tls=tls, redis=True)
+    cluster = new_prefixed_cluster(settings=SECURITY, tls=tls, redis=True)
     for name, host in public_hosts.items():
         leaf = authority.issue_cert(name, host)
         leaf.cert_chain_pems[0].write_to_path(tmp_path / f"{name}.pem")

@@ -65,6 +65,23 @@ def new_collected_cluster(node_processes: None, tmp_path: Path) -> ClusterFactor
     return lambda collector, **options: CollectedCluster(collector, tmp_path, **options)
 
 
+class PrefixedCluster(LocalCluster):
+    """A cluster that puts `prefixes[name]` before the command of a node, such as `env` or `ip netns exec`."""
+
+    def __init__(self, directory: Path, **options: Any) -> None:
+        super().__init__(directory, **options)
+        self.prefixes: dict[str, Sequence[str]] = dict.fromkeys(self.names, ())
+
+    def build_command(self, name: str) -> Sequence[str]:
+        return (*self.prefixes[name], *super().build_command(name))
+
+
+@pytest.fixture
+def new_prefixed_cluster(node_processes: None, tmp_path: Path) -> ClusterFactory:
+    """Return a factory of clusters in `tmp_path` whose nodes can each have their own environment or namespace."""
+    return lambda **options: PrefixedCluster(tmp_path, **options)
+
+
 @pytest.fixture(scope="session")
 def fork_servers(node_processes: None) -> Iterator[Sequence[ForkServer]]:
     """Yield the fork servers from which this pytest worker starts its nodes."""

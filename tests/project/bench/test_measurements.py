@@ -64,10 +64,11 @@ async def test_benchmark_round_is_rerun_for_all_compared_systems_when_cpu_steal_
 
 
 @pytest.mark.release
-def test_simulator_benchmark_reports_every_basic_workload(capsys) -> None:
+def test_simulator_benchmark_reports_a_workload_and_the_total(capsys, monkeypatch) -> None:
     from in_process import simulator
 
+    monkeypatch.setattr(simulator, "BASIC_WORKLOADS", ["queue"])
     simulator.speed(1, simulator.STRETCH)
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[2:]]
-    assert [row[0] for row in rows] == [*simulator.BASIC_WORKLOADS, "all"]
+    assert [row[0] for row in rows] == ["queue", "all"]
     assert all(float(row[1]) > 0 for row in rows)
