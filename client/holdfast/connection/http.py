@@ -102,8 +102,8 @@ class HttpTransport:
         self._probed: set[str] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-        self._leader_tracker = LeaderTracker(clock, self._try_named_leader, lambda _: None)
-        self.on_leader: Callable[[str], None] = self._leader_tracker.set_leader
+        self._leader_tracker = LeaderTracker(clock, self.confirm_leader, lambda _: None)
+        self.on_leader: Callable[[str], None] = self._leader_tracker.suggest_leader
         """A callback that gets the leader's URL from each response that names it."""
         self.refresh_headers()
 
@@ -157,16 +157,6 @@ class HttpTransport:
     def track_leader(self, endpoints: Endpoints) -> None:
         """Start redirecting `endpoints` to the leader that the responses name."""
         self._leader_tracker.track_leader(endpoints)
-
-    async def _try_named_leader(self, endpoint: str) -> bool:
-        """Try the leader that a response has named, once. A node that has become the leader itself sends no correction."""
-        is_confirmed = False
-        try:
-            is_confirmed = await self.confirm_leader(endpoint)
-        finally:
-            if not is_confirmed:
-                self._leader_tracker.forget_leader(endpoint)
-        return is_confirmed
 
     async def confirm_leader(self, endpoint: str) -> bool:
         """Return whether the node at `endpoint` accepts the client's credential and says that it leads. Raise like `send_once`."""

@@ -50,6 +50,7 @@ class LeaderTracker:
         self._on_switched = on_switched
         self._endpoints: Endpoints | None = None
         self._leader = ""
+        self._is_one_try = False
         self._not_before = 0.0
         self._last_target = ""
         self._early_switch_at = 0.0
@@ -62,16 +63,16 @@ class LeaderTracker:
         endpoints.on_overloaded = self._switch_if_needed
 
     def set_leader(self, leader: str) -> None:
-        """Record the leader's address as reported by a node."""
-        self._leader = leader
+        """Record the leader's address as reported on a stream, which also reports each change."""
+        self._leader, self._is_one_try = leader, False
         if self._endpoints is not None:
             self._endpoints.set_leader(leader)
         self._switch_if_needed()
 
-    def forget_leader(self, leader: str) -> None:
-        """Stop trying to switch to `leader`, until a node reports it again."""
-        if self._leader == leader:
-            self._leader = ""
+    def suggest_leader(self, leader: str) -> None:
+        """Record the leader that an HTTP response names, for one try. A node that becomes the leader itself sends no correction."""
+        self.set_leader(leader)
+        self._is_one_try = True
 
     def update_members(self, endpoint: str, addresses: list[str]) -> None:
         """Record the member addresses that the node at `endpoint` reported."""
@@ -125,6 +126,8 @@ class LeaderTracker:
             if is_usable and leader == self._leader and before == endpoints.current:
                 endpoints.switch_to(leader)
                 self._on_switched(before)
+            elif self._is_one_try and leader == self._leader:
+                self._leader = ""
 
     def _on_switch_done(self, task: asyncio.Task[None]) -> None:
         self._switch_task = None

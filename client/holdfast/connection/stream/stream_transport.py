@@ -208,7 +208,7 @@ class StreamTransport:
     def _set_leader_unless_streaming(self, leader: str) -> None:
         """Record the leader that a plain HTTP response names. An open stream reports it by itself."""
         if not self.connections:
-            self._leader_tracker.set_leader(leader)
+            self._leader_tracker.suggest_leader(leader)
 
     async def _try_leader(self, endpoint: str) -> bool:
         """Return whether the client can switch to the leader at `endpoint`, and open a stream there; may raise `NotSent`.

@@ -135,19 +135,21 @@ async def test_client_without_a_stream_moves_to_the_leader(serve, monkeypatch, k
 
 
 @pytest.mark.parametrize("fault", ["no longer leads", "is down", "refuses the credential"])
-async def test_client_stays_if_the_named_leader_does_not_confirm(serve, fault):
+@pytest.mark.parametrize("kind", ["plain", "refused stream"])
+async def test_client_stays_if_the_named_leader_does_not_confirm(serve, monkeypatch, fault, kind):
     access = access_of(identity("other", grant("acquire"))) if "credential" in fault else None
     named = await serve(Member("n2", None if fault == "no longer leads" else "n2"), access=access)
     follower = await serve(Member(url_of_n2=named.url))
+    monkeypatch.setattr(stream_wire, "STREAM_PATH", "/v1/no-stream")
     if fault == "is down":
         await named.server.close()
-    async with follow_hint(follower.url, named.url) as (endpoints, checks):
-        await until(lambda: checks)
-        assert (checks, endpoints.current) == ([False], follower.url)
+    async with follow_hint(follower.url, named.url, kind=kind) as (endpoints, checks):
+        assert endpoints.leader == named.url
         # The follower may have become the leader, which sends no header. So only a further header starts another try.
         await until(
             lambda: all("to the leader" not in each.get_name() for each in asyncio.all_tasks())
         )
+        assert (True in checks, endpoints.current) == (False, follower.url)
 
 
 @pytest.mark.parametrize(
