@@ -164,7 +164,8 @@ def test_sentences_are_broken_only_in_a_terminal_and_never_within_a_key(
     store, show_in_terminal, words
 ):
     lines = show_in_terminal(80, *words, store)
-    [too_wide] = (line for line in lines if measure_text(line) > 80)
+    # The line with the store's address is as long as the path of the temporary folder makes it.
+    [too_wide] = (line for line in lines if measure_text(line) > 80 and "locks.db" not in line)
     assert too_wide.strip(" :") == LONG_KEY
     assert f"{LONG_KEY} " in run(*words, store).stdout.replace(":", " ")
 
