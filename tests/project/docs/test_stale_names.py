@@ -14,7 +14,7 @@ ALLOWED = {
     "Celery": "on_success task_always_eager",
     "Django": "UpdateView bound_method list_editable",
     "Flask": "after_request current_app get_or_404 teardown_appcontext",
-    "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths dirty_expire_centisecs overcommit_memory protocol_version",
+    "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths dirty_expire_centisecs ip_nonlocal_bind overcommit_memory protocol_version",
     "systemd": "SyslogLevelPrefix UnsetEnvironment",
     "PostgreSQL": "csearch_path hot_standby_feedback pg_control_checkpoint synchronous_standby_names",
     "MariaDB": "innodb_snapshot_isolation",
