@@ -16,8 +16,8 @@ const STEP_MS = 0.46 * TTL_MS;
 /** Run `work` under a lock whose lease is one step old. The standby's timer is real, and is then due at once. */
 function runUnderAgedLease(t, work) {
   const { request: sendRequest } = http;
-  t.mock.method(http, "request", (url, options) => {
-    const request = sendRequest(url, options);
+  t.mock.method(http, "request", (options) => {
+    const request = sendRequest(options);
     if (options.path === "/v1/sessions/renew") request.end = () => {};
     if (options.path === "/v1/sessions")
       request.on("response", (response) => response.on("end", () => block(STEP_MS)));
