@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import Any
 
 import click
@@ -85,19 +86,10 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
     if best is None and any(_is_refusal(url, view) for url, view in views.items()):
         raise click.exceptions.Exit(exit_codes.FAILED)
     if best is None or best.leader is None:
-        to_do = "; `holdfast up` starts a cluster" if endpoints == ENDPOINTS_DEFAULT else ""
-        if best is not None:
-            print_error("no leader: the reachable nodes have not elected one")
-        elif is_store:
-            print_error("the store did not respond")
+        if best is None:
+            print_error(_describe_silence(endpoints, is_store=is_store))
         else:
-            print_error(f"no node responded{to_do}")
-        if best is not None and best.term == 0:
-            others = {node.name for node in best.nodes} - {it.node for it in responses.values()}
-            advice = f"start or ask {', '.join(sorted(others))}, which may have the data"
-            print_error(
-                f"they wait with empty data directories; {advice if others else EMPTY_NODES_ADVICE}"
-            )
+            _print_missing_leader(best, responses.values())
         raise click.exceptions.Exit(exit_codes.UNREACHABLE)
 
 
@@ -122,6 +114,28 @@ async def _read(
 def _is_refusal(url: str, view: holdfast.ClusterInfo | holdfast.HoldfastError) -> bool:
     """Return whether the status response `view` is an authentication, permission or TLS error, as opposed to an outage."""
     return isinstance(view, holdfast.NotAllowed) or denials.find_denial({url: view}) is not None
+
+
+def _describe_silence(endpoints: str, *, is_store: bool) -> str:
+    if is_store:
+        return "the store did not respond"
+    if endpoints == ENDPOINTS_DEFAULT:
+        return "no node responded; `holdfast up` starts a cluster"
+    return "no node responded"
+
+
+def _print_missing_leader(
+    best: holdfast.ClusterInfo, responses: Iterable[holdfast.ClusterInfo]
+) -> None:
+    """Print that the nodes have no leader, with a remedy if their data directories are empty."""
+    print_error("no leader: the reachable nodes have not elected one")
+    if best.term != 0:
+        return
+    silent = {node.name for node in best.nodes} - {each.node for each in responses}
+    advice = f"start or ask {', '.join(sorted(silent))}, which may have the data"
+    print_error(
+        f"they wait with empty data directories; {advice if silent else EMPTY_NODES_ADVICE}"
+    )
 
 
 def _print_doubts(open_keys: doubts.Doubts | None) -> None:
