@@ -3,7 +3,7 @@
 A follower names the leader on the stream, and in a header of its HTTP responses.
 
 * A switch loses no response. The client first reaches the leader, and requests at the old endpoint finish there. If the leader
-  is unreachable, the client stays and retries later.
+  is unreachable, the client stays. It retries later, but without a stream only after a further response has named that leader.
 * Switches are rate-limited and jittered, so clients do not all reconnect at once.
 * Only configured or discovered endpoints are used, because the client sends its credential there. A client never leaves
   a TLS endpoint for a plaintext one.

@@ -113,7 +113,7 @@ class TerminalWriter:
         click.echo(closed_csv.INCOMPLETE)
 
     def _build_entry(self, closed: holdfast.Closure) -> tuple[Sequence[str], list[str]]:
-        """Return the cells of a key's row, and the lines below it. A finished key gets no lines that say only that."""
+        """Return the cells of a key's row, and the lines of details below it, without those that repeat its result."""
         cells = _build_cells(closed, has_done_times=self._has_done_times)
         payment = describe_payment(closed)
         result = cells.get("RESULT", "-")
