@@ -300,6 +300,14 @@ def test_long_pass_shows_progress_and_bounds_its_list(project, monkeypatch):
     assert "young         2 more" in result.stdout
 
 
+@pytest.mark.parametrize(("older_than", "is_young"), [("60", True), ("0", False)])
+def test_pass_names_the_option_only_if_it_leaves_young_keys(project, older_than, is_young):
+    project.write(SHOP)
+    result = project.run("--once", "--older-than", older_than)
+    assert ("young" in result.stdout) is is_young
+    assert result.stderr.count("pass --older-than 0") == int(is_young)
+
+
 def test_functions_that_cannot_be_reconciled_are_named(project):
     project.write(
         SHOP,

@@ -88,6 +88,11 @@ def _print_keys(keys: Sequence[ReconciledKey]) -> None:
     for outcome, count in counts.items():
         if count > OPEN_KEYS_SHOWN_MAX:
             print_line(f"{outcome:<12}  {count - OPEN_KEYS_SHOWN_MAX:,} more; --json lists all")
+    if counts["young"]:
+        print_notice(
+            "young keys are left to redelivery until they reach the age of --older-than; "
+            "pass --older-than 0 to look them up now"
+        )
 
 
 class NoticeHandler(logging.Handler):
