@@ -225,7 +225,7 @@ class AsyncClient(ClusterCalls, RefusesAwait):
         Entering raises `NotAcquired` or a subclass if the lock is not granted, and may raise `Refused`, `Unreachable` or
         `UnknownOutcome`. If the lock is lost, the block raises `LockLost`.
 
-        With asyncio, the body is cancelled as soon as the lock is lost.
+        With asyncio, the block is cancelled as soon as the lock is lost.
 
         Args:
             keys: One key, or several that are granted atomically under one token.
@@ -397,9 +397,10 @@ class AsyncClient(ClusterCalls, RefusesAwait):
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
         """Decorate an `async def` so that it takes effect once for each key. Duplicate calls return the stored result.
 
-        If a call ends without a result, the key is in doubt: the next call runs `recover`, or raises `InDoubt`. A call may also
-        raise `Pending`, `PayloadMismatch`, `ResultNotStorable`, `ResultNotReadable` and the errors of `lock`. In the body and in
-        `recover`, `holdfast.current_grant()` has the `fence` and an `idempotency_key` for the provider.
+        The decorated function is the *handler*. If a call ends without a result, the key is in doubt: the next call runs
+        `recover`, or raises `InDoubt`. A call may also raise `Pending`, `PayloadMismatch`, `ResultNotStorable`,
+        `ResultNotReadable` and the errors of `lock`. In the handler and in `recover`, `holdfast.current_grant()` has the `fence`
+        and an `idempotency_key` for the provider.
 
         Args:
             key: A template such as `"payments/{payment}/collect"`, filled from the arguments.
@@ -407,12 +408,12 @@ class AsyncClient(ClusterCalls, RefusesAwait):
                 `retain`: seconds to keep the result; the default and maximum is 30 days.
                 `lock`: templates of further keys to hold meanwhile. They are never completed or left in doubt.
                 `recover`: called with the same arguments after a failed attempt. It returns the result, or `holdfast.NOT_DONE`
-                to run the body again.
+                to run the handler again.
                 `verify`: True declares that `recover` asks the provider. It then also runs before a first attempt while the store
                 may lack records, as after a restore; with `"always"`, at all times.
                 `final`: exception classes that are results, such as a decline. Duplicates raise them again. A mapping, such
                 as `{"CardDeclined": stripe.CardError}`, gives the names to store, which other languages can share.
-                `no_effect`: exception classes that prove that this run of the body changed nothing, so the next call may run it.
+                `no_effect`: exception classes that prove that this run of the handler changed nothing, so the next call may run it.
                 `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB.
                 `payload`: the arguments that must match between duplicates; the default is all but `self` and `cls`.
                 `renamed`: the earlier names of parameters, each mapped to its present name.
@@ -443,9 +444,10 @@ class AsyncClient(ClusterCalls, RefusesAwait):
     ) -> Callable[[Callable[P, Awaitable[Outcome]]], Callable[P, Coroutine[Any, Any, Outcome]]]:
         """Decorate an `async def` that sends a payment, so that money moves once for each key and each outcome is booked.
 
-        The function returns `Paid`, `Declined` or `Processing`, and the caller gets the payment's current outcome. Every
-        exception means that the outcome is unknown or not yet booked: repeat the call, from your queue or from a sweep of your
-        pending rows. `reconcile` does not replace that, because a call that fails before its request leaves no record.
+        The decorated function, the *handler*, returns `Paid`, `Declined` or `Processing`, and the caller gets the payment's
+        current outcome. Every exception means that the outcome is unknown or not yet booked: repeat the call, from your queue or
+        from a periodic job over your pending rows. `reconcile` does not replace that, because a call that fails before its
+        request leaves no record.
         Send `holdfast.current_grant().idempotency_key` to the provider. The arguments are stored until the key is finished.
 
         Args:
@@ -504,15 +506,15 @@ class AsyncClient(ClusterCalls, RefusesAwait):
     async def settle(
         self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R | NotDone:
-        """Run `recover` of a `once` function under its locks, and store the recovered result. The function's body never runs.
+        """Run `recover` of a `once` handler under its locks, and store the recovered result. The handler itself never runs.
 
         For a `payment` handler, this calls `find` even if the payment is finished, and calls `book` if the outcome has advanced.
 
         Call `settle` when the provider reports news, as in a webhook. The key may be in doubt, pending, done or new. `settle`
-        raises what the function itself would, such as a final error or `Pending`.
+        raises what the handler itself would, such as a final error or `Pending`.
 
         Args:
-            function: The decorated function.
+            function: The handler.
             *args: Its arguments.
             **kwargs: Its keyword arguments.
 
@@ -520,7 +522,7 @@ class AsyncClient(ClusterCalls, RefusesAwait):
             The stored or recovered result, or `holdfast.NOT_DONE`, which changes nothing.
 
         Raises:
-            TypeError: The function is neither a `once` function with `recover` nor a payment handler with `find`.
+            TypeError: The function is neither a `once` handler with `recover` nor a `payment` handler with `find`.
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
         from holdfast.once import find_once_function
@@ -535,23 +537,23 @@ class AsyncClient(ClusterCalls, RefusesAwait):
     async def reconcile(
         self, *functions: Callable[..., Awaitable[object]], **keywords: Unpack[ReconcileKeywords]
     ) -> Reconciliation:
-        """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store the results.
+        """Run `recover` for each key of these `once` handlers that is in doubt, or pending and due, and store the results.
 
         Each call makes one pass, needs read permission, and may overlap with others. `recover` gets the arguments stored by `keep`
         or parsed from the key. A key that stays unresolved is skipped for a tenth of its age, up to five times `older_than`.
-        Doubts come before routine checks. A function whose lookups keep failing rests, and then its other keys are skipped.
+        Doubts come before routine checks. A handler whose lookups keep failing rests, and then its other keys are skipped.
         The pass stores a heartbeat for each key template, so that `holdfast doctor` can tell when `reconcile` last ran.
 
         For a `payment` handler, the pass calls `find` and `book`, and resends a missing payment within `resend_for`.
         `reopen_after` and `rerun` do not apply to payments.
 
         Args:
-            *functions: The decorated functions.
+            *functions: The handlers.
             **keywords: The options below.
                 `older_than`: seconds to skip a key after its attempt, so that a redelivery can settle it; the default is 60.
                 `reopen_after`: seconds after which a late request is implausible, so that `NOT_DONE` reopens the key; the
                 default is one hour. A pending key is never reopened.
-                `rerun`: whether to run the body instead of reopening the key.
+                `rerun`: whether to run the handler instead of reopening the key.
                 `rerun_within`: seconds after the first attempt until `rerun` stops and leaves the key to an operator; the default
                 is 23 hours. Keep it below the time for which the provider remembers an idempotency key.
                 `rate`: the maximum provider lookups per second; the default is 500.
@@ -562,7 +564,7 @@ class AsyncClient(ClusterCalls, RefusesAwait):
             What was settled, what was reopened, and what is still open and why.
 
         Raises:
-            TypeError: A function is not a `once` function with `recover`, or an option is unknown.
+            TypeError: A function is not a `once` handler with `recover`, or an option is unknown.
             ValueError: An option is invalid.
             Unreachable: No node responded in time. What the pass has settled stays settled.
             UnknownOutcome: No node responded in time, and the last key may or may not have been settled.

@@ -73,7 +73,7 @@ class Election(AlwaysTrue):
         self._name = name
 
     def campaign(self, **keywords: Unpack[HoldKeywords]) -> Campaign:
-        """Run for leader. The body of `async with election.campaign() as leadership` runs while this task leads.
+        """Run for leader. The block of `async with election.campaign() as leadership` runs while this task leads.
 
         Args:
             **keywords: The options of `lock`. The default `wait` is unlimited.

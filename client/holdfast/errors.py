@@ -253,9 +253,9 @@ class BadRequest(Refused):
 
 
 class PayloadMismatch(Refused):
-    """The key of a `once` function was first used with different arguments.
+    """The key of a `once` handler was first used with different arguments.
 
-    The body did not run, and a retry fails again. If a deploy changed the parameters, use the `renamed` or `payload` option of
+    The handler did not run, and a retry fails again. If a deploy changed the parameters, use the `renamed` or `payload` option of
     `once`. Do not switch to a new key, because the work could then happen twice.
     """
 
@@ -269,9 +269,9 @@ class ClusterReplaced(Refused):
 
 
 class Pending(HoldfastError):
-    """The provider has accepted the work, and will decide later. Raise it in the body of a `once` function, or in `recover`.
+    """The provider has accepted the work, and will decide later. Raise it in a `once` handler, or in `recover`.
 
-    While the key is pending, duplicate calls run `recover` but never the body. The caller gets this exception too.
+    While the key is pending, duplicate calls run `recover` but never the handler. The caller gets this exception too.
 
     Args:
         message: A description for the caller.
@@ -300,11 +300,11 @@ class Pending(HoldfastError):
 
 
 class ResultNotStorable(HoldfastError):
-    """The body of a `once` function ran, but its result is too large or of an unsupported type. The key is in doubt."""
+    """A `once` handler ran, but its result is too large or of an unsupported type. The key is in doubt."""
 
 
 class ResultNotReadable(HoldfastError):
-    """The work of a `once` function is done, but the stored `closed.result` does not fit its return annotation."""
+    """The work of a `once` handler is done, but the stored `closed.result` does not fit its return annotation."""
 
     def __init__(self, message: str, *, closed: Closure | None = None) -> None:
         super().__init__(message)

@@ -123,7 +123,7 @@ class Grant:
 
     @property
     def idempotency_key(self) -> str:
-        """The UUID to send to a payment provider from a `once` function; the same in every attempt.
+        """The UUID to send to a payment provider from a `once` or `payment` handler; the same in every attempt.
 
         It changes only if an operator reopens the key with `new_idempotency_key`.
 

@@ -83,11 +83,11 @@ def test_failure_lists_the_shortest_story_and_restores_every_patch(hf: holdfast.
         "PaymentShop.collect books twice: charges() is [1999], and bookings() is [1999, 1999]. Make the booking idempotent.",
         "  1. The handler is called.",
         "  2. find returns None.",
-        "  3. provider.charge in the body moves money.",
-        "  4. The body returns Paid(reference='ch_0').",
+        "  3. provider.charge in the handler moves money.",
+        "  4. The handler returns Paid(reference='ch_0').",
         "  5. book gets Paid(reference='ch_0').",
         "  6. The bookings become [1999].",
-        "  7. The worker is killed after book.",
+        "  7. The worker is killed after book ends.",
         "  8. 2 minutes later, the handler is called again.",
         "  9. find returns Paid(reference='ch_0').",
         "  10. book gets Paid(reference='ch_0').",
@@ -220,7 +220,8 @@ def test_calls_of_each_kind_of_fake_are_made_late(hf: holdfast.Client, build: An
         charge=lambda *given: shop.provider.charge(*given),  # noqa: PLW0108 - `reset` replaces it
         lookup=lambda order: shop.provider.lookup(order),  # noqa: PLW0108 - `reset` replaces it
     )
-    with pytest.raises(UnsafeHandler, match=r"(?s)moves money twice.*\.charge in the body raises"):
+    finding = r"(?s)moves money twice.*\.charge in the handler raises"
+    with pytest.raises(UnsafeHandler, match=finding):
         shop.check(hf, provider=api)
 
 
@@ -243,7 +244,8 @@ def test_lazily_exported_class_and_error_of_stripe_are_used(hf: holdfast.Client)
             except stripe.StripeError:
                 return Declined("error")
 
-    shop, story = Declining(), r"PaymentIntent\.create in the body raises APIConnectionError after"
+    shop = Declining()
+    story = r"PaymentIntent\.create in the handler raises APIConnectionError after"
     with (
         mock.patch.multiple(stripe, default_http_client=Transport(), enable_telemetry=False),
         pytest.raises(UnsafeHandler, match=story),

@@ -198,7 +198,7 @@ class FindSwallowsErrors(WalletShop):
 
 
 class BodySwallowsErrors(WalletShop):
-    remedy = "provider.charge was caught in the body. Re-raise"
+    remedy = "provider.charge was caught in the handler. Re-raise"
 
     def collect(self, order, amount):
         try:
@@ -240,7 +240,7 @@ class ResendsToAProviderWithoutKeys(WalletShop):
 
 
 class RetriesAtAProviderWithoutKeys(ResendsToAProviderWithoutKeys):
-    remedy = "saw no idempotency key.*remove the retry from the body, and pass resend_for=0"
+    remedy = "saw no idempotency key.*remove the retry from the handler, and pass resend_for=0"
 
     def send(self, order, amount):
         if not self.is_mended:

@@ -335,7 +335,7 @@ class Client(BlockingClusterCalls, RefusesAwait):
 
     @share_docstring(AsyncClient.settle)
     def settle(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | NotDone:
-        """Call a `once` function's `recover` callback under its locks, and store the result. The function's body never runs."""
+        """Call a `once` handler's `recover` callback under its locks, and store the result. The handler itself never runs."""
         from holdfast.once import find_once_function
 
         once, leading = find_once_function(function, is_async=False)
@@ -347,7 +347,7 @@ class Client(BlockingClusterCalls, RefusesAwait):
     def reconcile(
         self, *functions: Callable[..., object], **keywords: Unpack[ReconcileKeywords]
     ) -> Reconciliation:
-        """Settle the in-doubt and overdue pending keys of the given `once` functions: call `recover` and store each result."""
+        """Settle the in-doubt and overdue pending keys of the given `once` handlers: call `recover` and store each result."""
         from holdfast.once.heartbeat import HeartbeatWriter
         from holdfast.once.passes import list_open_keys, run_in_threads, run_turn_in_thread
         from holdfast.once.reconcile import bind_functions, parse_options
@@ -473,7 +473,7 @@ class Client(BlockingClusterCalls, RefusesAwait):
     def close(self) -> None:
         """Close the client and its sessions, releasing their locks, and stop the background thread.
 
-        Locks held by another running task or thread, or by a running `once` function, are left to expire instead, because that
+        Locks held by another running task or thread, or by a running `once` handler, are left to expire instead, because that
         work cannot be stopped.
         """
         forks.count_forks()

@@ -201,7 +201,7 @@ class BlockingClusterCalls(ABC):
     def start_verification(
         self, prefix: str = "", *, reason: str, operator: str, duration: Duration | None = None
     ) -> None:
-        """Declare that records under `prefix` may be lost, so that `once` functions with `verify=True` call `recover` first."""
+        """Declare that records under `prefix` may be lost, so that `once` handlers with `verify=True` call `recover` first."""
         thread = self._ensure_loop_thread()
         thread.run_coroutine(
             thread.client.start_verification(
@@ -213,7 +213,7 @@ class BlockingClusterCalls(ABC):
     def end_verification(
         self, prefix: str = "", *, reason: str, operator: str, after: Duration = 0
     ) -> None:
-        """End or shorten the period in which `once` functions with `verify=True` call `recover` first for keys under `prefix`."""
+        """End or shorten the period in which `once` handlers with `verify=True` call `recover` first for keys under `prefix`."""
         thread = self._ensure_loop_thread()
         thread.run_coroutine(
             thread.client.end_verification(prefix, reason=reason, operator=operator, after=after)

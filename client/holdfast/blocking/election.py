@@ -52,7 +52,7 @@ class BlockingElection(AlwaysTrue):
 
     @share_docstring(Election.campaign)
     def campaign(self, **keywords: Unpack[HoldKeywords]) -> BlockingCampaign:
-        """Run for leader. The body of `with election.campaign() as leadership` starts once this thread leads.
+        """Run for leader. The block of `with election.campaign() as leadership` starts once this thread leads.
 
         A thread cannot be cancelled when leadership is lost, so the block must check `is_leader` or pass `on_lost`.
         """

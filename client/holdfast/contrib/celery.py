@@ -9,10 +9,10 @@
 
 A `payment` handler needs no base class: call it from any task, or register it as a task itself.
 
-The body never runs without the lock, and no message disappears silently. A task whose key is held returns to the queue. A
+A task never runs without its lock, and no message disappears silently. A task whose key is held returns to the queue. A
 task whose key is done or in doubt is not requeued: waiting settles nothing, and the work would repeat once its result expires.
 
-A body cannot be cancelled. If the lock is lost meanwhile, only a fencing token check at the resource can stop the body's writes.
+A running task cannot be cancelled. If its lock is lost, only a fencing token check at the resource can stop its writes.
 Each app has one client in each process, including Celery's forked workers.
 """
 
@@ -172,7 +172,7 @@ class _LockingTask(_Task):
     lock_ttl: Duration | None = None
     """Seconds for which the lock is kept if the process is killed; None: the TTL of the client."""
     lock_max_hold: Duration | None = None
-    """Seconds after which a body that hangs loses the lock; None: never."""
+    """Seconds after which a task that hangs loses the lock; None: never."""
     lock_attempts_max: int = ATTEMPTS_MAX
     """Maximum number of requeues before the task fails."""
 
@@ -187,7 +187,7 @@ class _LockingTask(_Task):
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
-        """Reject a function whose body would run after the release, and warn of misnamed options."""
+        """Reject a function whose code would run after the release, and warn of misnamed options."""
         super().on_bound(app)
         cls._install_hooks()  # `task_annotations` may have replaced the methods
         if "_has_checked_names" not in vars(cls):  # Celery may bind a task repeatedly
@@ -205,7 +205,7 @@ class _LockingTask(_Task):
 
     @property
     def grant(self) -> BlockingGrant:
-        """The grant of the running body. Raises `LookupError` outside of a body."""
+        """The grant of the running task. Raises `LookupError` outside of a task."""
         return cast("BlockingGrant", current_grant())
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -320,9 +320,9 @@ class _LockedCall(LockScope):
 class LockedTask(_LockingTask):
     """The base of a task that runs under a lock. Its attributes are options of `@app.task(base=LockedTask, ...)`.
 
-    Other base classes may come before or after it. The lock is acquired before the body, and is released after the `__call__` of
-    every base class has returned. That is before `on_success`, `after_return` and `task_postrun`, so a task whose session commits
-    there needs `lock_transaction`.
+    Other base classes may come before or after it. The lock is acquired before the task's function starts, and is released after
+    the `__call__` of every base class has returned. That is before `on_success`, `after_return` and `task_postrun`, so a task
+    whose session commits there needs `lock_transaction`.
     """
 
     lock_when_held: Literal["retry", "ignore"] = "retry"
@@ -350,7 +350,7 @@ class LockedTask(_LockingTask):
             keeping.watch_session(transaction, is_async=False)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the body under its lock. Outside a worker, raise where a worker would requeue the task."""
+        """Run the task under its lock. Outside a worker, raise where a worker would requeue the task."""
         return self._run_locked(super().__call__, args, kwargs)
 
     def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
@@ -460,9 +460,9 @@ class OnceTask(_LockingTask):
     once_transaction: object = True
     """A scoped SQLAlchemy session, or its getter, whose commit the result awaits besides Django's. False waits for neither."""
     once_no_effect: type[Exception] | Sequence[type[Exception]] = ()
-    """Exceptions after which the body certainly had no effect, also as `self.retry(exc=...)`."""
+    """Exceptions after which the task certainly had no effect, also as `self.retry(exc=...)`."""
     once_final: type[Exception] | Sequence[type[Exception]] | Mapping[str, type[Exception]] = ()
-    """Exceptions of the body or `once_recover` that are results, such as a decline. They are stored, and never retried.
+    """Exceptions of the task or `once_recover` that are results, such as a decline. They are stored, and never retried.
 
     A mapping gives each class the name under which it is stored.
     """
@@ -495,7 +495,7 @@ class OnceTask(_LockingTask):
     ) -> Any:
         """Retry like `Task.retry`. If the cause is a `once_final` error or `Pending`, raise it instead, since a retry cannot help.
 
-        With `throw=False`, the body's return value is not stored as the result.
+        With `throw=False`, the task's return value is not stored as the result.
         """
         attempts = self._call_states()[-1:]
         for attempt in attempts:

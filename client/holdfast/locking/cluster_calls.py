@@ -554,7 +554,7 @@ class ClusterCalls:
             token: The token of the hold that closed it.
             reason: The reason to record in the history.
             operator: The operator's name to record in the history.
-            result: The result to store; for a `once` function, its return value as JSON. Without it the work runs again.
+            result: The result to store; for a `once` handler, its return value as JSON. Without it the work runs again.
             retain: Seconds to keep `result`; the default is 30 days.
             new_idempotency_key: Give the reopened work a new `idempotency_key`, so that the provider does not replay its old
                 response. A request under the old one that is still on its way would then take effect too.
@@ -611,7 +611,7 @@ class ClusterCalls:
     async def start_verification(
         self, prefix: str = "", *, reason: str, operator: str, duration: Duration | None = None
     ) -> None:
-        """Declare that records under `prefix` may be lost, so that `once` functions with `verify=True` call `recover` first.
+        """Declare that records under `prefix` may be lost, so that `once` handlers with `verify=True` call `recover` first.
 
         This starts a verification period, and never shortens a running one. Use it for a loss that the store cannot detect.
 
@@ -635,7 +635,7 @@ class ClusterCalls:
     async def end_verification(
         self, prefix: str = "", *, reason: str, operator: str, after: Duration = 0
     ) -> None:
-        """End or shorten the period in which `once` functions with `verify=True` call `recover` first for keys under `prefix`.
+        """End or shorten the period in which `once` handlers with `verify=True` call `recover` first for keys under `prefix`.
 
         This never lengthens a verification period.
 

@@ -64,7 +64,7 @@ class NotDone(enum.Enum):
 
 
 NOT_DONE: Final = NotDone.NOT_DONE
-"""Returned by `recover` if the earlier attempt had no effect, so that the body runs again."""
+"""Returned by `recover` if the earlier attempt had no effect, so that the handler runs again."""
 
 
 class OnceDefinition(commits.FunctionState, Protocol):

@@ -48,7 +48,7 @@ DAY: Final = 86_400
 """One day in seconds, for `retain`."""
 
 RETAIN_SECONDS: Final = 30 * DAY
-"""Default retention of results. It is the maximum, because a duplicate that arrives later runs the body again."""
+"""Default retention of results. It is the maximum, because a duplicate that arrives later runs the handler again."""
 
 WAIT_SECONDS: Final = 30.0
 """Default wait for a concurrent call: long enough for a provider call, or for the lease of a crashed worker to expire."""

@@ -51,7 +51,7 @@ class Closure:
         key: The closed key.
         by: `delay` (temporarily, after an unclean end), `in_doubt` (until settled or resolved), `pending` (the provider will
             decide; in doubt again when overdue), `done` (its work is completed) or `declined` (with a final error).
-        token: The token of the hold that closed the key. A later attempt replaces it only if it may have run the body.
+        token: The token of the hold that closed the key. A later attempt replaces it only if it may have run the handler.
         ended: How that hold ended: `released`, `completed`, `expired` or `forced`.
         remaining: Seconds until the key reopens, or None if it stays closed until resolved.
         result: The stored result of a done key.

@@ -10,7 +10,7 @@ from holdfast.wire import VerificationCause
 
 @dataclass(frozen=True, slots=True)
 class VerificationPeriod:
-    """A period after possible record loss, in which `once` functions with `verify=True` call `recover` before doing new work.
+    """A period after possible record loss, in which `once` handlers with `verify=True` call `recover` before doing new work.
 
     Attributes:
         prefix: The key prefix that the period covers. If several prefixes match a key, the longest one applies.

@@ -53,7 +53,9 @@ class Fault(NamedTuple):
 
     def __str__(self) -> str:
         if self.error is None:
-            return f"The worker is killed {self.when} {self.point}."
+            edge = " starts" if self.when == "before" else " ends"
+            is_function = self.point.role == "handler"
+            return f"The worker is killed {self.when} {self.point}{edge if is_function else ''}."
         text = {
             "before": "before it has any effect",
             "after": "after it has taken effect",

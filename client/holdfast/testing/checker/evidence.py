@@ -39,7 +39,7 @@ _OTHER_KEY_NAME: Final = re.compile(r"(^(kwargs\.)?key|request.?(id|key))$", re.
 
 @dataclass(eq=False)
 class Run:
-    """One run of the handler's body, its lookup or `book`."""
+    """One run of the handler, its lookup or `book`."""
 
     name: str
     lock_key: str
@@ -71,7 +71,7 @@ class Run:
 
 
 class Request(NamedTuple):
-    """A call of the provider by the body, with the text and numbers of its arguments as `fields`."""
+    """A call of the provider by the handler, with the text and numbers of its arguments as `fields`."""
 
     run: Run
     method: str
@@ -89,7 +89,7 @@ class Request(NamedTuple):
 
 @dataclass
 class Evidence:
-    """The runs of the handler's functions and the body's requests in one scenario, in order."""
+    """The runs of the user's functions and the handler's requests in one scenario, in order."""
 
     runs: list[Run] = field(default_factory=list)
     requests: list[Request] = field(default_factory=list)
@@ -121,7 +121,7 @@ class Evidence:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> None:
-        """Record that the body has sent a request. Its fields are copied, because a retry may change them in place."""
+        """Record that the handler has sent a request. Its fields are copied, because a retry may change them in place."""
         try:
             arguments = inspect.signature(function).bind(*args, **kwargs).arguments
         except (TypeError, ValueError):  # the call is wrong, or the function has no signature
@@ -135,7 +135,7 @@ class Evidence:
         self.runs[-1].result = result
 
     def find_repeated_request(self) -> tuple[Request, Request] | None:
-        """Return the first and the last request of the method that pays, or None if the body has not repeated a request."""
+        """Return the first and the last request of the method that pays, or None if the handler has not repeated a request."""
         for last in reversed(self.requests):
             first = next(each for each in self.requests if each.method == last.method)
             if first is not last and self.paying_method in (None, last.method):

@@ -36,7 +36,7 @@ class Adviser:
         """Return the remedy for money that has moved twice."""
         repeat = self._evidence.find_repeated_request()
         if repeat is None:
-            return "Move money with only one request, and only in the body."
+            return "Move money with only one request, and only in the handler itself."
         first, second = repeat
         if first.run.lock_key != second.run.lock_key:
             return (
@@ -117,7 +117,7 @@ class Adviser:
         if first.run is second.run:
             if key_problem and first.find_idempotency_key() is not None:
                 return f"{key_problem} {_SEND_KEY}"
-            send_once = f"remove the retry from the body, and {send_once}"
+            send_once = f"remove the retry from the handler, and {send_once}"
         without_keys = f"If the provider has no idempotency keys, {send_once}."
         if key_problem:
             return f"{key_problem} {_SEND_KEY} {without_keys}"
@@ -138,15 +138,15 @@ class Adviser:
         if Paid in kinds:
             return self.explain_false_success()
         if self._worker.is_payment:
-            return "Book only in book. If the body must book first, as for a refund, let book undo that when it gets Declined."
-        return "Book only after the provider has the money. If the body reserves the amount, leave that out of bookings."
+            return "Book only in book. If the handler must book first, as for a refund, let book undo that when it gets Declined."
+        return "Book only after the provider has the money. If the handler reserves the amount, leave that out of bookings."
 
     def _explain_missing_booking(self) -> str:
         if self._worker.is_payment:
             return "Let book itself write every Paid to the books, also after a Declined."
         if self._evidence.runs[-1].has_returned:
-            return "Book the payment both in the body and in recover."
-        return "List an error in no_effect only if it proves that no request of the body has reached the provider."
+            return "Book the payment both in the handler and in recover."
+        return "List an error in no_effect only if it proves that no request of the handler has reached the provider."
 
     def _is_half_booked(self) -> bool:
         """Return whether a booking was interrupted, and the same booking was tried again."""
@@ -177,15 +177,18 @@ class Adviser:
         if self._worker.is_payment or runs.index(second.run) != runs.index(first.run) + 1:
             return None
         if first.run.fault is not None and first.run.fault.error is not None:
-            return "The body ran again without recover. Pass verify=True, and keep errors with an unknown outcome out of no_effect."
-        return "The body ran again without recover after the records were lost. Pass verify=True."
+            return (
+                "The handler ran again without recover. "
+                "Pass verify=True, and keep errors with an unknown outcome out of no_effect."
+            )
+        return "The handler ran again without recover after the records were lost. Pass verify=True."
 
     def _blame_precondition(self) -> str | None:
         senders = [each.run for each in self._evidence.requests]
         for run in self._evidence.runs:
             if run.name == BODY and isinstance(run.result, Declined) and run not in senders:
                 return (
-                    "The body declined a retry without asking the provider. "
+                    "The handler declined a retry without asking the provider. "
                     "Let its precondition accept what an earlier attempt of the same payment has written."
                 )
         return None

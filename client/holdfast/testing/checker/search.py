@@ -74,7 +74,7 @@ def check_handler(
         books: The object through which the handler books, such as a repository. Its methods are made to fail too, and its
             `rollback` is called after a kill. SQL statements fail even without it.
         later: What the fake does after some days: it decides or reverses a payment, or forgets its idempotency keys. Each function
-            of a list runs once in a scenario, in order, and only after the body has called the provider. Several may run
+            of a list runs once in a scenario, in order, and only after the handler has called the provider. Several may run
             between two lookups.
         pays: False if no money ever moves, because the fake declines this call.
         errors: Further exceptions with which the provider reports an unknown outcome. `TimeoutError` and `ConnectionResetError`
@@ -373,7 +373,7 @@ def _explain_misuse(story: Story, *, is_repeat: bool) -> str:
     if is_repeat:
         return "two runs without faults differ; reset must undo all of a run, and clear the fake's idempotency keys"
     if not story.sends:
-        problem = "the body made no call of provider; pass the object or module through which it calls the fake"
+        problem = "the handler made no call of provider; pass the object or module through which it calls the fake"
     elif story.charge_count:
         problem = "money has moved, although pays is False"
     else:

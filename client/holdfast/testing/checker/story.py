@@ -90,7 +90,7 @@ class Story:
         self.charge_count: int = 0
         self.move_count: int = 0
         self.sends: list[Point] = []
-        """The body's calls of the provider that were really made, or are on their way."""
+        """The handler's calls of the provider that were really made, or are on their way."""
         self.late_request: Callable[[], Any] | None = None
         self.key_state: str | None = None
         self.delivery: Delivery = Delivery(None, self)
@@ -127,7 +127,7 @@ class Story:
             self._tell_answer(answer)
         if move.action != "reconcile" and not self.delivery.has_injected:
             self._has_news &= move.action == "call"
-            # `settle` never sends, so only the redelivery can pay what the body has booked in advance.
+            # `settle` never sends, so only the redelivery can pay what the handler has booked in advance.
             awaits_redelivery = move.action == "settle" and answer is NOT_DONE and not self.charges
             self._is_lost &= self._found is UNKNOWN or awaits_redelivery
         self._judge(answer)
@@ -319,7 +319,7 @@ class Story:
 
     def _note_send(self, point: Point) -> None:
         self.sends.append(point)
-        if self.delivery.requests:  # a task that the body has not awaited may end in a later move
+        if self.delivery.requests:  # a task that the handler has not awaited may end in a later move
             self._evidence.note_request(point, *self.delivery.requests[-1])
 
     def note_start(self, name: str, outcome: object) -> None:
@@ -411,7 +411,7 @@ class Story:
             )
 
     def _compare_outcomes(self, sent: Outcome, found: Outcome) -> None:
-        """Note a problem if `find` differs from the body, although the provider has not changed the payment since."""
+        """Note a problem if `find` differs from the handler, although the provider has not changed the payment since."""
         if isinstance(sent, Paid) and isinstance(found, Paid):
             agrees = sent == found or self._was_reversed
         elif len(self._later) < len(self._shop.later):
@@ -422,7 +422,7 @@ class Story:
             agrees = type(sent) is type(found)
         if not agrees:
             self._problem = (
-                f"has a body and a find that disagree, with {sent!r} and {found!r} for one payment",
+                f"disagrees with find about one payment; the handler returns {sent!r}, and find returns {found!r}",
                 "Let both read the provider's status and id with one function.",
             )
 

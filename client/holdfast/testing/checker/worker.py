@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 Action: TypeAlias = Literal["call", "settle", "reconcile"]
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 
-BODY: Final = "the body"
+BODY: Final = "the handler"
 BOOK: Final = "book"
 
 _EXECUTOR_THREADS: Final = ("asyncio_", "ThreadPoolExecutor")
@@ -259,7 +259,7 @@ class Worker:
     async def _run_callback(
         self, name: str, outcome: object, call: Callable[[], Awaitable[Any]]
     ) -> Any:
-        """Run the handler's function `name` (its body, provider lookup or `book` callback) with fault injection."""
+        """Run the user's function `name` (the handler, its provider lookup or `book`) with fault injection."""
         delivery, grant = self.delivery, running_grant.get(None)
         if delivery is None or grant is None:
             raise Killed
