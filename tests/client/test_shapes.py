@@ -154,7 +154,7 @@ url = sys.argv[1]
 
 def lines() -> Iterator[str]:
     """Yield the first cell of each row of the table "Program shapes"."""
-    table = PAGE.read_text().partition("## Program shapes")[2].partition("\n## ")[0]
+    table = PAGE.read_text().partition("## Program shapes")[2].partition("\n#")[0]
     yield from re.findall(r"^\| (?!program |---)(.+?) \|", table, re.MULTILINE)
 
 

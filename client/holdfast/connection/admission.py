@@ -33,6 +33,16 @@ Admission may delay a call, but never starves or refuses it:
   A request that backs off from an overloaded or silent node keeps its place, which is that node's relief.
 * A queued call fails only where its request would have failed too. It has then sent nothing, unless it queues for a retry.
 
+The constants of `Capacity` give the numbers of permits, and docs/reference/client.md says what a program notices of them.
+As many turns run at a time as there are places, and at most half of them are long. A waiter gets its first turn within two
+seconds, plus the store's response time and the first delay below. Later turns come in order of arrival.
+
+    a delay of 1 s                      for each so many keys                     stream   HTTP   Redis, SQL
+    before the first turn               that are ahead, and have had no turn      112      56     14
+    at most, in a round of later turns  that have no seat                         128      64     16
+
+While new waiters keep arriving, a round can take eight times as long. The retries for crowded keys are at most 64 a second in all.
+
 The TypeScript client repeats these rules in `client/typescript/src/connection/admission.ts`, so change both together.
 """
 
