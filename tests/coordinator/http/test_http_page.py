@@ -26,7 +26,7 @@ async def test_documented_http_calls_return_documented_responses(caller):
     exchanges = re.findall(r"^\$ (curl [^']*'[^']*')\n(.*)$", PAGE, re.MULTILINE)
     assert len(exchanges) == PAGE.count("\n$ ") > 0
     for command, output in exchanges:
-        _, silent, url, option, body = shlex.split(command)
+        _, silent, url, option, body = shlex.split(command.replace("\\\n", ""))
         assert (silent, option) == ("-s", "--json")
         reply = await caller.post(urlsplit(url).path, json.loads(body))
         shown = json.loads(output)
