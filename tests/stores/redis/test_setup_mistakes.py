@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 PAGE = Path(__file__).parents[3] / "docs" / "operations" / "redis.md"
-LISTED = PAGE.read_text().split("```")[1].split()[1:]
+LISTED = PAGE.read_text().partition("## Access rights")[2].split("```")[1].split()[1:]
 SCRIPTED = set(re.findall(r"(?:call|refusal_of)\('([A-Z]+)'", "".join(SCRIPTS.values())))
 
 

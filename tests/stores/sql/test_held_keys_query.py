@@ -11,17 +11,19 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 
-PAGE = Path(__file__).parents[3] / "docs/operations/postgresql.md"
+PAGES = Path(__file__).parents[3] / "docs/operations"
 TTL_SECONDS = 3600
-TITLES = {"mysql": "MySQL, MariaDB", "sqlite": "SQLite"}
+
+
+def read_section(database):
+    return (PAGES / f"{database}.md").read_text().partition("## The keys that are held now")[2]
 
 
 def read_query(url):
-    """Return the page's query, with the clock that the page gives for the database at `url`."""
-    section = PAGE.read_text().partition("## The keys that are held now")[2]
-    query = re.search(r"```sql\n(.*?)```", section, re.DOTALL)[1]
-    if title := TITLES.get(make_url(url).get_backend_name()):
-        clock = re.search(rf"\| {title} \| `(.*)` \|", section)[1]
+    """Return the query of PostgreSQL's page, with the clock from the page of the database at `url`."""
+    query = re.search(r"```sql\n(.*?)```", read_section("postgresql"), re.DOTALL)[1]
+    if (database := make_url(url).get_backend_name()) != "postgresql":
+        clock = re.search(r"for `now_ms`:\s+`(.*?)`", read_section(database))[1]
         query = re.sub(r"(?<=\(SELECT ).*(?= AS now_ms)", clock, query)
     return query
 
