@@ -46,8 +46,8 @@ def render_reference_page() -> str:
         _ORDER_OF_WAITERS,
         "## Notes on each store",
         "",
-        "[PostgreSQL](../operations/postgresql.md), [MySQL and MariaDB](../operations/mysql.md) and",
-        "[Redis](../operations/redis.md) have their own pages.",
+        "[SQLite](../operations/sqlite.md), [PostgreSQL](../operations/postgresql.md),",
+        "[MySQL and MariaDB](../operations/mysql.md) and [Redis](../operations/redis.md) have their own pages.",
         "",
         "| store | capability | note |",
         "| --- | --- | --- |",
@@ -59,7 +59,7 @@ def render_reference_page() -> str:
         ),
         "",
         "After a loss of data, tokens that follow a clock rise only if that clock was not set back.",
-        "Tokens do not follow the clock in a SQL or Redis store whose first token was 1; `?fence_floor=` raises them.",
+        "Tokens [that began at 1](../operations/upgrading.md#fencing-tokens-that-began-at-1) do not follow the clock.",
     ]
     return "\n".join(lines) + "\n" + _SHARING_IN_SQL + _ONCE_IN_SQL
 
@@ -77,10 +77,8 @@ One that has died holds up those behind it until its lease ends. A new reader do
 For more than about a thousand of either, use a cluster. |
 | an exclusive request for a semaphore's key | It is refused with `conflict` while a permit is held. \
 If permits are only waited for, it queues. |
-| a role without DDL rights | Both calls raise `Unsuitable` until the owner has \
+| a role without DDL rights | `shared` and `semaphore` raise `Unsuitable` until the owner has \
 [extended the tables](../operations/upgrading.md#sql-stores). |
-| workers of 0.5.0 | They see one exclusive holder, named `(readers)` or `(semaphore)`, and wait for it. \
-If the last holder crashes, they may wait for the longest lease that the group has had. |
 """
 
 
@@ -89,8 +87,8 @@ _ONCE_IN_SQL: Final = """
 
 | topic | behaviour |
 | --- | --- |
-| room | Only the disk limits the records. On a full disk `once` raises `LimitReached` before the body runs. \
-If the disk fills while the body runs, the key is left in doubt. |
+| room | Only the disk limits the records. On a full disk `once` raises `LimitReached` before the handler runs. \
+If the disk fills while the handler runs, the key is left in doubt. |
 | retention | Measured by the database's wall clock. \
 A key in doubt never expires. |
 | ages | The age of a doubt and the time at which a pending key is due are measured by that clock too. \
@@ -101,8 +99,8 @@ and its results before and after at level INFO. |
 Without `holdfast_generations`, only `resolve(new_idempotency_key=True)` does, \
 but `once` does too if that table exists and the role may not use it. \
 The owner adds the tables with [`holdfast sql-schema`](../operations/postgresql.md#roles-and-grants). No restart is needed. |
-| roles without access to the records | They share the locks and cannot damage a record. \
-They are granted keys that are done or in doubt. |
+| roles without access to the records | They can take plain locks, and cannot damage a record. \
+But they do not see that a key is done or in doubt, so they are granted such keys. |
 """
 
 
@@ -113,7 +111,8 @@ A store grants a key to its waiters in the order in which they reached it. A cli
 [at most eight](client.md#many-calls-at-once) of its waiters for one key at a time. So:
 
 * Waiters of one client get the key in the order of their calls, but requests that are under way together can arrive in any order.
-* A first or last try without waiting gets a key that is free at the store, even if the client holds back other waiters.
+* A request without a wait, such as a call's first or last try, gets a key that is free at the store, \
+even if the client holds back other waiters.
 * If one client has a thousand waiters, another client's waiter queues behind only eight of them.
 * Callers that hold another lock, and clients that wait for very many keys, follow [further rules](client.md#many-calls-at-once).
 """

@@ -48,7 +48,7 @@ listens on them. Behind NAT, a floating address or `docker run -p`, its machine 
 | `http=0.0.0.0:7601,raft=0.0.0.0:7701` | these addresses, for a NAT that also changes the ports. `redis=` names the Redis port |
 | `0.0.0.0,raft=10.0.0.5:7701` | the named address for Raft, and the first host for the other ports |
 
-Only that node knows the value, so `cluster.yml` stays the same everywhere, and the other nodes may run an older release.
+Only that node knows the value, so `cluster.yml` stays the same everywhere.
 Certificates name the announced host. A node needs [protection](../operations/security.md) unless both its announced and its
 listening addresses are loopback.
 
@@ -61,8 +61,8 @@ Only harmless settings, such as `quotas` or `timing`, may be left empty.
 ## Placeholders and warnings
 
 Variables and templates are not expanded. A new cluster refuses a secret such as `${SECRET}` or `CHANGE_ME`, and no reload can add
-one. An existing cluster only warns; [rotate its secret](../operations/security.md#rotate-the-cluster-secret). Among the digests
-of tokens, a node recognizes only common placeholders.
+one. An existing cluster only warns; [rotate its secret](../operations/security.md#rotate-the-cluster-secret). A node sees only the
+digest of a bearer token, so it recognizes only common placeholders there.
 
 Prefixes and the owners of quotas are compared literally: write `payments/`, not `payments/*`.
 

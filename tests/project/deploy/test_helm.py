@@ -155,6 +155,7 @@ def test_redis_port_is_off_by_default_and_otherwise_served_by_ready_pods() -> No
 
 def test_documented_helm_install_command_renders_chart(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text()
+    page = re.sub(r"\\\n *", "", page)  # joins continued lines
     written = re.search(
         r"^cat > (\S+) <<'END'\n(.*?)^END\nhelm install (.*?)$", page, re.MULTILINE | re.DOTALL
     )
