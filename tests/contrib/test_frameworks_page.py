@@ -22,6 +22,13 @@ ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guide" / "frameworks.md"
 RECIPES = {"APScheduler", "FastAPI", "Streaming"}
 """The headings of the programs that test_recipes.py and test_web_views.py run."""
+(SHARED,) = re.findall(
+    r"^def read_outcome\(.*?(?=^def book\()",
+    PAGE.with_name("payments.md").read_text(),
+    flags=re.MULTILINE | re.DOTALL,
+)
+"""`read_outcome` and `find`, which the page takes from the payments page."""
+OUTCOME_NAMES = ("Declined", "Outcome", "Paid", "Processing", "Reversed")
 
 
 @pytest.fixture
@@ -39,7 +46,8 @@ def programs(locks: Locks) -> dict[str, dict[str, Any]]:
                 "ADDRESS": locks.address,
                 "Session": scoped_session(sessionmaker()),
             }
-            exec(compile(source, PAGE.name, "exec"), namespace)  # noqa: S102 - our own page
+            namespace |= {name: getattr(holdfast, name) for name in OUTCOME_NAMES}
+            exec(compile(SHARED + source, PAGE.name, "exec"), namespace)  # noqa: S102 - our own page
             found[section.splitlines()[0].partition(":")[0]] = namespace
     return found
 

@@ -146,10 +146,19 @@ def find_handlers(page: str, markdown: str) -> list[Handler]:
         assert isinstance(statement, FUNCTIONS), (
             f"{page}:{statement.lineno} calls a provider; move the call into a top-level function"
         )
-        handlers.append(
-            Handler(page, statement.name, with_definitions(statement, statements[:index]))
-        )
+        earlier = [*read_shared_definitions(), *statements[:index]]
+        handlers.append(Handler(page, statement.name, with_definitions(statement, earlier)))
     return handlers
+
+
+def read_shared_definitions() -> list[ast.stmt]:
+    """Return `read_outcome` and `find` of the payments page, with its imports. Other pages may use them without a copy."""
+    page = "docs/guide/payments.md"
+    return [
+        statement
+        for statement in parse_page(page, (ROOT / page).read_text(encoding="utf-8"))
+        if isinstance(statement, ast.ImportFrom) or defined_by(statement) & {"read_outcome", "find"}
+    ]
 
 
 def moves_money(node: ast.AST) -> bool:
@@ -177,6 +186,7 @@ def names_in(node: ast.AST) -> set[str]:
     names = [each for each in nodes if isinstance(each, ast.Name)]
     bound = {each.id for each in names if isinstance(each.ctx, ast.Store)}
     bound |= {each.arg for each in nodes if isinstance(each, ast.arg)}
+    bound |= {each.name for each in nodes if isinstance(each, FUNCTIONS)}
     return {each.id for each in names} - bound
 
 

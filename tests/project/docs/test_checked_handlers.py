@@ -27,7 +27,7 @@ PAYS_AFTER_A_DECLINE = ("failed", "succeeded")
 BOUNCES = ("processing", "succeeded", "returned")
 
 CHECKED_HERE = {
-    ("docs/guide/frameworks.md", "collect"): [PAYS, PAYS_AFTER_A_DECLINE],
+    ("docs/guide/frameworks.md", "collect"): [PAYS, PAYS_AFTER_A_DECLINE, BOUNCES],
     ("docs/guide/ledger.md", "collect"): [PAYS_AFTER_A_DECLINE, BOUNCES],
     ("docs/guide/ledger.md", "refund"): [PAYS, DECLINES, BOUNCES],
     ("docs/guide/payments.md", "collect"): [PAYS, PAYS_AFTER_A_DECLINE, BOUNCES],

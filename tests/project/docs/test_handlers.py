@@ -180,7 +180,8 @@ class Trial:
             assert self.list_booked(payment) == paid, f"not booked as paid: {story}"
         if paid and self.handler.mentions("'returned'"):
             sent[0]["status"] = "returned"
-            outcome = call(self.function, message, partial(self.hf.settle, self.function))
+            with nullcontext() if self.session is None else self.session.begin():
+                outcome = call(self.function, message, partial(self.hf.settle, self.function))
             assert isinstance(outcome, holdfast.Reversed), f"not reversed: {story}"
             assert self.list_booked(payment) == [], f"not reversed: {story}"
         return points

@@ -9,8 +9,6 @@ from typing import Any
 
 import pytest
 
-from kit.providers import PaymentProvider
-
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "ledger.md"
 
 
@@ -36,8 +34,7 @@ def test_ledger_guide_code_prints_documented_output_twice_in_one_folder(
 
 def run_page(capsys: pytest.CaptureFixture[str]) -> None:
     """Run the page's Python code, and assert that neither the duplicate nor the excessive refund reaches the provider."""
-    provider = PaymentProvider()
-    names: dict[str, Any] = {"__name__": "page", "provider": provider}
+    names: dict[str, Any] = {"__name__": "page"}
     code = compile(joined("python"), PAGE.name, "exec", dont_inherit=True)
     try:
         exec(code, names)  # noqa: S102 - our own page
@@ -45,4 +42,4 @@ def run_page(capsys: pytest.CaptureFixture[str]) -> None:
         for name in names.keys() & {"hf", "ledger"}:
             names[name].close()
     assert capsys.readouterr().out == joined("text")
-    assert [each["amount"] for each in provider.transfers] == [5000, 2000, 2000]
+    assert [each["amount"] for each in names["provider"].transfers.values()] == [5000, -2000, -2000]

@@ -121,7 +121,7 @@ def test_json_only_vectors_have_no_floats_and_no_notation():
 
 def test_stored_texts_on_the_page_are_vectors():
     sections = ("results", "errors", "kept_arguments", "payment_notes")
-    shown = re.findall(r"^\{.*", PAGE, re.MULTILINE)
+    shown = re.findall(r"^\{.*", PAGE.replace("\n  {", "{"), re.MULTILINE)  # long texts are wrapped
     assert len(shown) == len(sections)
     for text, section in zip(shown, sections, strict=True):
         assert text in [each.get("text") or each["after"] for each in VECTORS[section]]

@@ -78,11 +78,24 @@ def test_program_of_a_page_prints_the_output_shown(
 ) -> None:
     monkeypatch.setattr(memory, "_tables", {})  # no results of earlier tests
     page = ROOT / "docs" / name
-    (program,), (output,) = blocks(page, "python"), blocks(page, "text")
+    program, (output,) = blocks(page, "python")[-1], blocks(page, "text")
     names = {}
     exec(compile(program, page.name, "exec", dont_inherit=True), names)  # noqa: S102 - our own page
     names["hf"].close()
     assert capsys.readouterr().out == output
+
+
+def test_scheduled_job_of_the_once_page_runs_once_on_two_machines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("HOLDFAST_ADDRESS", f"sqlite:///{tmp_path}/jobs.db")
+    program, _ = blocks(ROOT / "docs" / "guide" / "once.md", "python")
+    program = program.replace("datetime.now(UTC)", "datetime(2030, 1, 1)")  # midnight must not pass
+    for _ in range(2):
+        names = {"__name__": "report"}
+        exec(compile(program, "once.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
+        names["hf"].close()
+    assert capsys.readouterr().out == "writing the report\n"
 
 
 def test_readme_figures_match_performance_page() -> None:
