@@ -181,7 +181,9 @@ class Adviser:
                 "The handler ran again without recover. "
                 "Pass verify=True, and keep errors with an unknown outcome out of no_effect."
             )
-        return "The handler ran again without recover after the records were lost. Pass verify=True."
+        return (
+            "The handler ran again without recover after the records were lost. Pass verify=True."
+        )
 
     def _blame_precondition(self) -> str | None:
         senders = [each.run for each in self._evidence.requests]

@@ -319,7 +319,8 @@ class Story:
 
     def _note_send(self, point: Point) -> None:
         self.sends.append(point)
-        if self.delivery.requests:  # a task that the handler has not awaited may end in a later move
+        # A task that the handler has not awaited may end in a later move.
+        if self.delivery.requests:
             self._evidence.note_request(point, *self.delivery.requests[-1])
 
     def note_start(self, name: str, outcome: object) -> None:
