@@ -41,18 +41,18 @@ JSON_INTEGER_MAX: Final = 2**53 - 1
 Schema = dict[str, Any]
 
 
-def site_path(source: Path) -> Path:
-    """Return where a repository file goes among the site's sources."""
+def site_path(source: Path, folder: Path) -> Path:
+    """Return where a repository file goes among the site's sources in `folder`."""
     if source.is_relative_to(DOCS):
-        path = OUT / source.relative_to(DOCS)
+        path = folder / source.relative_to(DOCS)
     else:
-        path = OUT / "repository" / source.relative_to(ROOT).as_posix().lstrip(".")
+        path = folder / "repository" / source.relative_to(ROOT).as_posix().lstrip(".")
     return path if path.suffix in {".md", ".png", ".svg"} else path.with_name(f"{path.name}.md")
 
 
-def add_file(source: Path) -> None:
+def add_file(source: Path, folder: Path) -> None:
     """Add a page, image or code file to the site, with every file that it links to."""
-    target = site_path(source)
+    target = site_path(source, folder)
     if target.exists():
         return
     target.parent.mkdir(parents=True, exist_ok=True)
@@ -62,8 +62,8 @@ def add_file(source: Path) -> None:
         linked = (source.parent / link[0]).resolve()
         if not linked.is_file():
             raise SystemExit(f"{source} links to {link[0]}, which is not a file")
-        add_file(linked)
-        return os.path.relpath(site_path(linked), target.parent)
+        add_file(linked, folder)
+        return os.path.relpath(site_path(linked, folder), target.parent)
 
     if source.suffix == ".md":
         target.write_text(RELATIVE_LINK.sub(follow_link, source.read_text("utf-8")), "utf-8")
@@ -187,19 +187,20 @@ def _table(header: list[str], rows: Iterable[list[str]]) -> str:
     )
 
 
-def main() -> None:
-    shutil.rmtree(OUT, ignore_errors=True)
+def assemble(folder: Path) -> None:
+    """Replace the content of `folder` with the sources of the site."""
+    shutil.rmtree(folder, ignore_errors=True)
     for page in DOCS.rglob("*.md"):
-        add_file(page)
-    shutil.copy(Path(__file__).with_name("site.css"), OUT)
+        add_file(page, folder)
+    shutil.copy(Path(__file__).with_name("site.css"), folder)
     generated = {
         "command.md": command_reference(command, "holdfast"),
         "http.md": HttpReference(yaml.safe_load(OPENAPI.read_bytes())).blocks(),
     }
     for name, blocks in generated.items():
-        with (OUT / "reference" / name).open("a", encoding="utf-8") as file:
+        with (folder / "reference" / name).open("a", encoding="utf-8") as file:
             file.writelines(f"\n{block}\n" for block in blocks)
 
 
 if __name__ == "__main__":
-    main()
+    assemble(OUT)
