@@ -73,9 +73,11 @@ def _find_remedy(name: str, value: object, options: Sequence[str]) -> str | None
     if word in _OPTIONS_OF_OTHER_LOCKS:
         return _OPTIONS_OF_OTHER_LOCKS[word]
     if word in ("limit", "mode", "shared"):
-        return "a task's lock is exclusive; call client_of(app).semaphore or .shared in the body"
+        return (
+            "a task's lock is exclusive; call client_of(app).semaphore or .shared inside the task"
+        )
     if word in _LOCK_OPTIONS:
-        return f"a task has no such option; pass {word}= to client_of(app).lock in the body"
+        return f"a task has no such option; pass {word}= to client_of(app).lock inside the task"
     if word in _ONCE_OPTIONS:
         return f"use base=OnceTask with once_{word}"
     if word == "when_held":

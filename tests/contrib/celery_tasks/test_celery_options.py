@@ -24,8 +24,8 @@ def look_up(task, payment, amount):
     ("kind", "name", "value", "remedy"),
     [
         (LockedTask, "lock_limit", 3, "client_of(app).semaphore"),
-        (LockedTask, "lock_mode", "shared", ".shared in the body"),
-        (LockedTask, "lock_shared", True, ".shared in the body"),
+        (LockedTask, "lock_mode", "shared", ".shared inside the task"),
+        (LockedTask, "lock_shared", True, ".shared inside the task"),
         (LockedTask, "lock_wait_timeout", 5, "write lock_wait"),
         (LockedTask, "lock_timeout", 60, "lock_max_hold for how long"),
         (LockedTask, "lock_blocking", False, "write lock_wait"),

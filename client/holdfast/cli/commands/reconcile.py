@@ -68,7 +68,7 @@ _DEFAULTS: Final = ReconcileOptions()
     default=_DEFAULTS.reopen_after,
     help="Age from which NOT_DONE reopens a key, because a late request is implausible.",
 )
-@click.option("--rerun", is_flag=True, help="Run the body instead of reopening the key.")
+@click.option("--rerun", is_flag=True, help="Run the handler instead of reopening the key.")
 @click.option(
     "--rerun-within",
     type=SecondsRange(0),
