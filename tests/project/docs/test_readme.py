@@ -68,6 +68,19 @@ def test_first_program_charges_once_when_two_processes_compete(tmp_path: Path) -
     assert len(list(tmp_path.glob("payment-*"))) == 1
 
 
+@pytest.mark.slow
+def test_program_of_the_home_page_lets_one_of_two_workers_in(tmp_path: Path) -> None:
+    page = (ROOT / "docs/index.md").read_text()
+    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL))
+    admitted, refused = blocks["text"].splitlines(keepends=True)
+    program = blocks["python"].replace("time.sleep(5)", "input()")
+    with start_worker(program, tmp_path) as first:
+        assert first.stdout.readline() == admitted
+        with start_worker(program, tmp_path) as second:
+            assert (second.communicate()[0], second.returncode) == (refused, 0)
+        assert (first.communicate("\n")[0], first.returncode) == ("", 0)
+
+
 @pytest.mark.parametrize(
     ("store", "fixture"),
     [

@@ -1,4 +1,4 @@
-"""Plays scenarios with Holdfast and with two designs without it, and reads the tables of docs/guide/why-holdfast.md."""
+"""Plays scenarios with Holdfast and with two designs without it, and reads the tables of docs/internals/row-lock.md."""
 
 import re
 from pathlib import Path
@@ -29,7 +29,7 @@ def play_table(shop, scenarios):
 
 
 def read_table(heading):
-    page = (ROOT / "docs/guide/why-holdfast.md").read_text()
+    page = (ROOT / "docs/internals/row-lock.md").read_text()
     section = page.partition(f"\n### {heading}\n")[2].partition("\n#")[0]
     lines = re.findall(r"^\| (.*) \|$", section.replace("**", ""), re.MULTILINE)
     head, _, *rows = (line.split(" | ") for line in lines)

@@ -1,4 +1,4 @@
-"""Checks the table of crashes and timeouts in docs/guide/why-holdfast.md. Each scenario returns its cell."""
+"""Checks the table of crashes and timeouts in docs/internals/row-lock.md. Each scenario returns its cell."""
 
 from contextlib import contextmanager
 from functools import partial

@@ -1,4 +1,4 @@
-"""Checks the tables of late outcomes, reversals and restores in docs/guide/why-holdfast.md. Each scenario returns its cell."""
+"""Checks the tables of late outcomes, reversals and restores in docs/internals/row-lock.md. Each scenario returns its cell."""
 
 from functools import partial
 
