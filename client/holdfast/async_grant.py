@@ -29,7 +29,7 @@ def prepare_completion(
     hold = hold_of(grant)
     if hold.is_attempt:
         raise RuntimeError(
-            "a `once` function completes by returning its result; do not call complete()"
+            "a `once` handler completes by returning its result; do not call complete()"
         )
     if hold.kept is not None:
         for block in list(hold.kept.blocks.values()):

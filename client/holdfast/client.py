@@ -402,24 +402,27 @@ class AsyncClient(ClusterCalls, RefusesAwait):
         `ResultNotReadable` and the errors of `lock`. In the handler and in `recover`, `holdfast.current_grant()` has the `fence`
         and an `idempotency_key` for the provider.
 
+        The options are:
+
+        * `retain`: Seconds to keep the result; the default and maximum is 30 days.
+        * `lock`: Templates of further keys to hold meanwhile. They are never completed or left in doubt.
+        * `recover`: Called with the same arguments after a failed attempt. It returns the result, or `holdfast.NOT_DONE` to run
+          the handler again.
+        * `verify`: True declares that `recover` asks the provider. It then also runs before a first attempt while the store may
+          lack records, as after a restore; with `"always"`, at all times.
+        * `final`: Exception classes that are results, such as a decline. Duplicates raise them again. A mapping, such as
+          `{"CardDeclined": stripe.CardError}`, gives the names to store, which other languages can share.
+        * `no_effect`: Exception classes that prove that this run of the handler changed nothing, so the next call may run it.
+        * `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB.
+        * `payload`: The arguments that must match between duplicates; the default is all but `self` and `cls`.
+        * `renamed`: The earlier names of parameters, each mapped to its present name.
+        * `transaction`: A SQLAlchemy session, a function that returns it, or the name of its argument. The key is then in doubt
+          until that session commits. Inside Django's `atomic()` this is automatic, and False turns it off.
+        * `wait`: Seconds to wait for a concurrent call; the default is 30, and None is unlimited.
+
         Args:
             key: A template such as `"payments/{payment}/collect"`, filled from the arguments.
-            **keywords: The options below, and `ttl`, `max_hold`, `progress_within`, `context`, `on_at_risk`, `on_lost` of `lock`.
-                `retain`: seconds to keep the result; the default and maximum is 30 days.
-                `lock`: templates of further keys to hold meanwhile. They are never completed or left in doubt.
-                `recover`: called with the same arguments after a failed attempt. It returns the result, or `holdfast.NOT_DONE`
-                to run the handler again.
-                `verify`: True declares that `recover` asks the provider. It then also runs before a first attempt while the store
-                may lack records, as after a restore; with `"always"`, at all times.
-                `final`: exception classes that are results, such as a decline. Duplicates raise them again. A mapping, such
-                as `{"CardDeclined": stripe.CardError}`, gives the names to store, which other languages can share.
-                `no_effect`: exception classes that prove that this run of the handler changed nothing, so the next call may run it.
-                `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB.
-                `payload`: the arguments that must match between duplicates; the default is all but `self` and `cls`.
-                `renamed`: the earlier names of parameters, each mapped to its present name.
-                `transaction`: a SQLAlchemy session, a function that returns it, or the name of its argument. The key is then in
-                doubt until that session commits. Inside Django's `atomic()` this is automatic, and False turns it off.
-                `wait`: seconds to wait for a concurrent call; the default is 30, and None is unlimited.
+            **keywords: The options above, and `ttl`, `max_hold`, `progress_within`, `context`, `on_at_risk`, `on_lost` of `lock`.
 
         Returns:
             The decorator, which keeps the signature of the function.
@@ -547,18 +550,21 @@ class AsyncClient(ClusterCalls, RefusesAwait):
         For a `payment` handler, the pass calls `find` and `book`, and resends a missing payment within `resend_for`.
         `reopen_after` and `rerun` do not apply to payments.
 
+        The options are:
+
+        * `older_than`: Seconds to skip a key after its attempt, so that a redelivery can settle it; the default is 60.
+        * `reopen_after`: Seconds after which a late request is implausible, so that `NOT_DONE` reopens the key; the default is
+          one hour. A pending key is never reopened.
+        * `rerun`: Whether to run the handler instead of reopening the key.
+        * `rerun_within`: Seconds after the first attempt until `rerun` stops and leaves the key to an operator; the default is 23
+          hours. Keep it below the time for which the provider remembers an idempotency key.
+        * `rate`: The maximum provider lookups per second; the default is 500.
+        * `concurrency`: The number of lookups at a time. The default is 1, with which they run in the calling task or thread.
+        * `on_progress`: Called after each key with its `ReconciledKey`, the number of keys so far, and their total.
+
         Args:
             *functions: The handlers.
-            **keywords: The options below.
-                `older_than`: seconds to skip a key after its attempt, so that a redelivery can settle it; the default is 60.
-                `reopen_after`: seconds after which a late request is implausible, so that `NOT_DONE` reopens the key; the
-                default is one hour. A pending key is never reopened.
-                `rerun`: whether to run the handler instead of reopening the key.
-                `rerun_within`: seconds after the first attempt until `rerun` stops and leaves the key to an operator; the default
-                is 23 hours. Keep it below the time for which the provider remembers an idempotency key.
-                `rate`: the maximum provider lookups per second; the default is 500.
-                `concurrency`: the number of lookups at a time. The default is 1, with which they run in the calling task or thread.
-                `on_progress`: called after each key with its `ReconciledKey`, the number of keys so far, and their total.
+            **keywords: The options above.
 
         Returns:
             What was settled, what was reopened, and what is still open and why.

@@ -134,7 +134,7 @@ class Grant:
 
         if not self._hold.is_attempt:
             raise AttributeError(
-                "only the grant of a `once` function has an idempotency_key; use holdfast.fencing.idempotency"
+                "only the grant of a `once` handler has an idempotency_key; use holdfast.fencing.idempotency"
             )
         # Equal to the field in a node's grant, which older nodes do not send.
         return derive_attempt_key(self.key, self._hold.response.attempt.generation)

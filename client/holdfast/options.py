@@ -179,7 +179,7 @@ class LockOptions:
 
 @hashable_dataclass
 class AttemptOptions(LockOptions):
-    """The options of one call of a `once` function."""
+    """The options of one call of a `once` handler."""
 
     recover: bool = False
     has_default_wait: bool = False

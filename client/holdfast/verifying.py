@@ -1,6 +1,8 @@
 """Offline verification that no record of an exported event log was changed, removed or inserted.
 
-    hash of a block = BLAKE2b-256(hash of the block before || its first revision, 8 bytes big-endian || its records in msgpack)
+    hash of a block = BLAKE2b-256(hash of the block before
+                                  || its first revision, 8 bytes big-endian
+                                  || its records in msgpack)
 
 Every line is accounted for, and what no hash covers is reported as such: the records of the last, open block, and the name
 of the cluster. A chain that was forged as a whole is consistent in itself. To detect that, compare the `head` with one that you

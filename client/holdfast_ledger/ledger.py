@@ -94,6 +94,7 @@ class Ledger:
         Args:
             target: The path of a SQLite file, or a SQLAlchemy URL or engine. The ledger opens connections of its own as the
                 engine would. On PostgreSQL, `?schema=` names the schema. On a server, `?max_connections=` limits the connections.
+                `sqlite://` is an empty ledger in memory, for tests.
             lock_wait_ms: How long a transaction waits for another one. A server gets five seconds more to respond.
             on_refused: Called with every `Stale`, in the thread that is refused.
 

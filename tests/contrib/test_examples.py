@@ -135,7 +135,7 @@ def test_systemd_timer_example_runs_report_on_only_one_machine(
     second = of_unit("nightly-report.service", endpoints, programs)
     assert (first.ends(), second.ends()) == (0, 0)
     assert second.rest[0] == ""
-    assert f"'reports/nightly/{programs.parent.name}' is done already" in second.rest[1]
+    assert f"'reports/{programs.parent.name}' is done already" in second.rest[1]
     assert unit("nightly-report.timer")["Timer"]["OnCalendar"]
 
 

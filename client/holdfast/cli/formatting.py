@@ -115,7 +115,7 @@ def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:
     if closed.by == "pending":
         yield "Nothing is wrong yet: a webhook settles the key, or `holdfast reconcile MODULE` when it is due."
         return
-    yield "If the key belongs to a `once` function with `recover`, run `holdfast reconcile MODULE`, or redeliver the message."
+    yield "If the key belongs to a `once` handler with `recover`, run `holdfast reconcile MODULE`, or redeliver the message."
     yield "Otherwise, check whether the work was done, and resolve the key:"
     yield f"  done, store its result:  {command} --result TEXT  (JSON for `once`)"
     yield f"  declined, store the error:  {command} --declined CLASS"

@@ -2,7 +2,8 @@
 
     async def run_scheduler(grant: holdfast.AsyncGrant) -> None: ...
 
-    app = FastAPI(lifespan=leader_lifespan("http://n1:7601,http://n2:7601", "leaders/scheduler", run_scheduler))
+    endpoints = "http://n1:7601,http://n2:7601"
+    app = FastAPI(lifespan=leader_lifespan(endpoints, "leaders/scheduler", run_scheduler))
 
 Every worker process (of gunicorn or uvicorn) has its own lifespan, and campaigns while it runs; the work runs in the leader.
 `holdfast.contrib.leading` describes the election. The application starts at once: all processes serve requests.

@@ -339,7 +339,8 @@ def _report_early_release(hold: ClientHold) -> None:
     """Log an error if a lock with `transaction=` has entered the keys of an attempt whose result is stored at once."""
     if any(use.is_for_lock and not use.has_ended() for use in hold.list_transaction_uses()):
         log.error(
-            "the call for %r releases its keys before the transaction of a lock in its handler ends; take that lock before the call",
+            "the call for %r releases its keys before the transaction of a lock in its handler ends; "
+            "take that lock before the call",
             hold.response.keys[0],
         )
 

@@ -50,7 +50,7 @@ def read(data):
 
 @pytest.fixture
 def store(tmp_path):
-    """Provide the address of a SQLite store in which payments `a` and `b` are in doubt, and their `once` function."""
+    """Provide the address of a SQLite store in which payments `a` and `b` are in doubt, and their `once` handler."""
     url = f"sqlite:///{tmp_path}/locks.db"
     with holdfast.connect_sync(url, owner="=1+1") as client:
 

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -131,6 +132,27 @@ def test_recover_decides_whether_the_command_runs_again(job):
     assert found.exit_code == 0
     assert "as --recover found" in found.stderr
     assert (job.run("--recover=exit 199").exit_code, len(job.runs)) == (0, 2)
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ([], "let --recover check"),
+        (["--recover=exit 199"], "next call for this key runs --recover"),
+    ],
+)
+def test_failure_advises_recover_only_if_it_is_not_given(job, options, advice):
+    stderr = job.run(*options, then="false").stderr
+    assert advice in stderr
+    assert "holdfast resolve" in stderr
+
+
+def test_job_that_also_takes_a_lock_runs_once_for_its_period(job, endpoints):
+    """The guide nests `holdfast lock`, so that the runs of two periods cannot overlap."""
+    nested = [sys.executable, "-m", "holdfast", "lock", f"{job.key}/all", "--", "sh", "-c"]
+    for _ in range(2):
+        assert run("once", job.key, "--", *nested, f"echo ran >> {job.books}").exit_code == 0
+    assert job.runs == [["ran"]]
 
 
 def test_recover_looks_before_a_first_run_in_a_verification_period(job):

@@ -335,7 +335,7 @@ def test_functions_that_cannot_be_reconciled_are_named(project):
         ("", "_absent", "run this in the project's directory"),
         ("", ".py", "not a module name"),
         ("", ":collect", "has no attribute 'collect'"),
-        ("collect = len", ":collect", "is not a `once` function"),
+        ("collect = len", ":collect", "is not a `once` handler"),
         ("import absent_dependency", "", "line 2, in <module>"),
         ("raise SystemExit(0)", "", "cannot import"),
     ],

@@ -59,7 +59,8 @@ async def page(external_programs: None) -> AsyncIterator[Page]:
     if program() is None:
         cannot_run("chromium", "there is none on the PATH")
     async with chromium() as browser:
-        yield await browser.new_page(viewport=LAPTOP)
+        # The scripts of the site do not affect these widths, and would index all pages for the search at each visit.
+        yield await browser.new_page(java_script_enabled=False)
 
 
 async def test_reader_sees_whole_code_on_a_laptop_whole_text_on_a_phone_and_values_of_defaults(

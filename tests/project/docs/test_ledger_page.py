@@ -6,6 +6,7 @@ import re
 import tempfile
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -34,12 +35,13 @@ def test_ledger_guide_code_prints_documented_output_twice_in_one_folder(
 
 def run_page(capsys: pytest.CaptureFixture[str]) -> None:
     """Run the page's Python code, and assert that neither the duplicate nor the excessive refund reaches the provider."""
-    names: dict[str, Any] = {"__name__": "page"}
-    code = compile(joined("python"), PAGE.name, "exec", dont_inherit=True)
+    names: dict[str, Any] = {"__name__": "page", "mock": mock}
+    source = joined("python").replace("= Provider()", "= mock.Mock(wraps=Provider())")
+    code = compile(source, PAGE.name, "exec", dont_inherit=True)
     try:
         exec(code, names)  # noqa: S102 - our own page
     finally:
         for name in names.keys() & {"hf", "ledger"}:
             names[name].close()
     assert capsys.readouterr().out == joined("text")
-    assert [each["amount"] for each in names["provider"].transfers.values()] == [5000, -2000, -2000]
+    assert (names["provider"].charge.call_count, names["provider"].refund.call_count) == (1, 2)

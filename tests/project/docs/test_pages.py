@@ -91,11 +91,14 @@ def test_scheduled_job_of_the_once_page_runs_once_on_two_machines(
     monkeypatch.setenv("HOLDFAST_ADDRESS", f"sqlite:///{tmp_path}/jobs.db")
     program, _ = blocks(ROOT / "docs" / "guide" / "once.md", "python")
     program = program.replace("datetime.now(UTC)", "datetime(2030, 1, 1)")  # midnight must not pass
-    for _ in range(2):
+    for arguments in ([], [], ["2030-01-01"], ["2029-12-31"]):
+        monkeypatch.setattr("sys.argv", ["report.py", *arguments])
         names = {"__name__": "report"}
         exec(compile(program, "once.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
         names["hf"].close()
-    assert capsys.readouterr().out == "writing the report\n"
+    assert capsys.readouterr().out == (
+        "writing the report for 2030-01-01\nwriting the report for 2029-12-31\n"
+    )
 
 
 def test_readme_figures_match_performance_page() -> None:

@@ -105,7 +105,7 @@ def closed(
 ) -> None:
     """List all keys under PREFIX that cannot be acquired: in doubt, pending, done, declined, or delayed after a holder died.
 
-    A key stays in doubt until the `recover` of its `once` function settles it (see `holdfast reconcile`), or until `holdfast
+    A key stays in doubt until the `recover` of its `once` handler settles it (see `holdfast reconcile`), or until `holdfast
     resolve` reopens it or marks it done. For a payment, RESULT, BOOKED and NEXT STEP tell how far it has come. Standard error
     gives the total.
 

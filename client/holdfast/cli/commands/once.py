@@ -78,7 +78,7 @@ def _check_result(context: click.Context, option: click.Parameter, text: str) ->
     show_default=True,
     callback=_check_result,
     metavar="JSON",
-    help="The result to store, which a `once` function with the same key returns.",
+    help="The result to store, which a `once` handler with the same key returns.",
 )
 @lock_runner.waiting_options
 @click.option(

@@ -1,4 +1,4 @@
-"""The `holdfast reconcile` command, which periodically settles the in-doubt keys of an application's `once` functions."""
+"""The `holdfast reconcile` command, which periodically settles the in-doubt keys of an application's `once` handlers."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ _DEFAULTS: Final = ReconcileOptions()
 def reconcile(
     targets: tuple[str, ...], is_single: bool, every: float, as_json: bool, **options: Any
 ) -> None:
-    """Finish the open keys of the `payment` handlers, `once` functions and Celery tasks in each MODULE, until stopped.
+    """Finish the open keys of the `payment` handlers, `once` handlers and Celery tasks in each MODULE, until stopped.
 
     Modules are imported from the current directory, and each function uses its own client. For Django, set
     DJANGO_SETTINGS_MODULE. SIGTERM or Ctrl-C lets the running lookups finish.

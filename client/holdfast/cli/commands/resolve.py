@@ -138,7 +138,7 @@ def resolve(
 
     First check whether the holder with that --token did its work.
 
-    If it did not, omit --result: KEY is reopened, and the next request RUNS THE WORK AGAIN. A `once` function does so without
+    If it did not, omit --result: KEY is reopened, and the next request RUNS THE WORK AGAIN. A `once` handler does so without
     calling `recover`, and under its old idempotency key unless you pass --new-idempotency-key.
 
     If it did, give --result: KEY is marked done, and requests get that result instead of running the work. This also corrects the
@@ -308,7 +308,7 @@ def _warn_of_stored_result(result: str, seen: holdfast.Closure | None) -> None:
         )
     elif not is_payment and not decisions.is_json(result):
         print_warning(
-            "the result is not JSON: a `once` function can read it only if it returns str; "
+            "the result is not JSON: a `once` handler can read it only if it returns str; "
             "to correct it, resolve the key again with its new token from `holdfast show`"
         )
 

@@ -1,4 +1,4 @@
-"""Imports an application's modules, and finds their `once` functions and Celery tasks for `holdfast reconcile`."""
+"""Imports an application's modules, and finds their `once` handlers and Celery tasks for `holdfast reconcile`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ENV_DJANGO_SETTINGS: Final = "DJANGO_SETTINGS_MODULE"
 
 @dataclass(frozen=True, slots=True)
 class FoundFunction:
-    """A `once` function, method or Celery task found in an application's module, together with its name in that module."""
+    """A `once` handler, method or Celery task found in an application's module, together with its name in that module."""
 
     name: str
     decorated: Any
@@ -59,7 +59,7 @@ def load_django_hooks() -> ProcessHooks | None:
 
 
 def find_functions_by_client(targets: Sequence[str]) -> dict[Any, list[FoundFunction]]:
-    """Import the `MODULE[:NAME]` targets. Return the `once` functions that have `recover`, by client, or exit if there are none."""
+    """Import the `MODULE[:NAME]` targets. Return the `once` handlers that have `recover`, by client, or exit if there are none."""
     if (directory := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, directory)
     # All imports come first, because a later module may create the Celery app of a shared task.
@@ -68,7 +68,7 @@ def find_functions_by_client(targets: Sequence[str]) -> dict[Any, list[FoundFunc
     for target, module in zip(targets, modules, strict=True):
         usable = [_find_named(target, module)] if ":" in target else _find_in_module(module)
         if not usable:
-            print_warning(f"{target} has no `once` function with recover")
+            print_warning(f"{target} has no `once` handler with recover")
         for each in usable:
             found.setdefault((id(each.once), *map(id, each.bound_to)), each)
     if not found:
@@ -122,7 +122,7 @@ def _find_named(target: str, module: ModuleType) -> FoundFunction:
     except Exception as error:  # noqa: BLE001 - a lazy task checks its options now
         _refuse(f"cannot load {target}: {type(error).__name__}: {error}")
     if found is None:
-        _refuse(f"{target} is not a `once` function; a decorator above it must use functools.wraps")
+        _refuse(f"{target} is not a `once` handler; a decorator above it must use functools.wraps")
     if (reason := _find_reason_to_skip(found)) is not None:
         _refuse(f"{target} {reason}")
     return found

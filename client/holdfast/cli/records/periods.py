@@ -15,7 +15,7 @@ from holdfast.wire import CLUSTER_REPLACED_DETAIL, Code
 CHECK: Final = "verification"
 NONE_RUNNING: Final = "no verification period is running"
 EFFECT: Final = (
-    "once functions with verify=True call recover before each first attempt; "
+    "once handlers with verify=True call recover before each first attempt; "
     "others repeat the work of a key whose record is missing"
 )
 ROUNDING_FACTOR: Final = 1.005

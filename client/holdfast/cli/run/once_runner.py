@@ -1,4 +1,4 @@
-"""Runs a child command as the body of a `once` function, for `holdfast once`.
+"""Runs a child command as the body of a `once` handler, for `holdfast once`.
 
 Invariant: the exit code is 0 only if the work is done, or if another process holds the key and `-E 0` was given. After the
 command has succeeded, the exit code is always 0, even if the success could not be recorded.
@@ -65,7 +65,7 @@ class _TextCodec(ResultCodec):
 
 
 class _CommandFunction(OnceFunction):
-    """The `once` function that wraps a child command. The key is its only argument.
+    """The `once` handler that wraps a child command. The key is its only argument.
 
     Duplicate calls are not compared by arguments: command lines differ between machines, and a function may use the same key.
     """
@@ -152,7 +152,7 @@ class _OnceRun:
             state = "is done, as --recover found" if self._is_recovered else "is done already"
             print_notice(f"{key!r} {state}; the command was not run")
 
-    # -- the body and `recover`
+    # -- the handler and `recover`
 
     async def _run_command(self, key: str) -> str:
         grant = holdfast.current_grant()
@@ -175,7 +175,7 @@ class _OnceRun:
             return self._request.result
         ending = f"the command {self._describe_exit(status)}"
         if status not in self._request.no_effect:
-            print_warning(f"{ending}, so {key!r} is in doubt. {_format_remedy(key, grant.token)}")
+            print_warning(f"{ending}, so {key!r} is in doubt. {self._format_remedy(grant.token)}")
             raise CommandFailed
         if hold_of(grant).response.attempt.recovering is not None:
             print_warning(f"{ending} and had no effect; {key!r} stays in doubt from an earlier run")
@@ -284,7 +284,7 @@ class _OnceRun:
         key = self._lock.key
         closed = getattr(error, "closed", None)
         if isinstance(error, holdfast.InDoubt) and not (closed and closed.by == "pending"):
-            remedy = _format_remedy(key, closed and closed.token)
+            remedy = self._format_remedy(closed and closed.token)
             print_warning(
                 f"{describe_doubt(error.keys, closed)}; the command was not run. {remedy}"
             )
@@ -299,7 +299,7 @@ class _OnceRun:
         else:
             code = lock_runner.report_error(error)
             if self._token is not None and not self._has_succeeded:
-                print_warning(f"{key!r} is in doubt. {_format_remedy(key, self._token)}")
+                print_warning(f"{key!r} is in doubt. {self._format_remedy(self._token)}")
             return code
         return exit_codes.FAILED
 
@@ -309,9 +309,11 @@ class _OnceRun:
         stop = self._relay.stopped_by
         return f"exited with {status}" + ("" if stop is None else f" after {stop.name}")
 
-
-def _format_remedy(key: str, token: int | None) -> str:
-    return (
-        f"Check what it did, or let --recover check. To allow another run: {format_resolve_command(key, token)} "
-        "(if the work is done, add --result null)"
-    )
+    def _format_remedy(self, token: int | None) -> str:
+        advice = (
+            "Check what it did, or let --recover check. To allow another run"
+            if self._request.recover is None
+            else "The next call for this key runs --recover. To allow another run without that check"
+        )
+        resolve = format_resolve_command(self._lock.key, token)
+        return f"{advice}: {resolve} (if the work is done, add --result null)"

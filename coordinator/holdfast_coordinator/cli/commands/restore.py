@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 PERIOD_NOTICE: Final = (
     "records may be missing, so a verification period of 30 days begins when the cluster serves at format level 8: "
-    "once functions with verify=True look before they act, and others may repeat finished work; see `holdfast verification`"
+    "once handlers with verify=True look before they act, and others may repeat finished work; see `holdfast verification`"
 )
 PLACEHOLDER_NOTICE: Final = (
     "replace the secret on every machine before you start the nodes; that needs no rotation"
@@ -88,7 +88,7 @@ def restore(
     The restored cluster is a new incarnation: its tokens exceed all that could have been granted since the backup, and
     nodes of the old cluster cannot join it. It may have a different number of nodes.
 
-    Records from after the backup are lost, so a verification period of 30 days begins: `once` functions with verify=True
+    Records from after the backup are lost, so a verification period of 30 days begins: `once` handlers with verify=True
     run `recover` before every first attempt. Functions without it may repeat finished work.
 
     Stop every node first. Run this command on every machine with the same FILE, cluster.yml and --holds, then start all

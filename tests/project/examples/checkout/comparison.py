@@ -30,7 +30,7 @@ def play_table(shop, scenarios):
 
 def read_table(heading):
     page = (ROOT / "docs/internals/row-lock.md").read_text()
-    section = page.partition(f"\n### {heading}\n")[2].partition("\n#")[0]
+    section = page.partition(f"\n## {heading}\n")[2].partition("\n#")[0]
     lines = re.findall(r"^\| (.*) \|$", section.replace("**", ""), re.MULTILINE)
     head, _, *rows = (line.split(" | ") for line in lines)
     assert head[1:] == list(DESIGNS)
