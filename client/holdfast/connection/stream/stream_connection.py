@@ -129,13 +129,16 @@ class StreamConnection:
             if message.type is not aiohttp.WSMsgType.BINARY:
                 raise NoResponse("the stream closed before the node's hello message")
             self._handle_hello(message.data)
+            self._tasks = [
+                self.loop.create_task(self._read_frames(), name="holdfast: stream, reading"),
+                self.loop.create_task(self._write_frames(), name="holdfast: stream, writing"),
+            ]
+            # The reader closes the socket, but not if it is cancelled before its first step. Until then, this call must.
+            await asyncio.sleep(0)
         except BaseException:
+            self._close_and_fail_pending("its opening has failed")
             await socket.close()
             raise
-        self._tasks = [
-            self.loop.create_task(self._read_frames(), name="holdfast: stream, reading"),
-            self.loop.create_task(self._write_frames(), name="holdfast: stream, writing"),
-        ]
 
     async def request(self, entry: Entry, request: Request, seconds: float) -> Response:
         """Send a request's entry and return its response within `seconds`, waiting for a window slot if necessary.
