@@ -118,7 +118,7 @@ def refuse_bundle_of_another_machine(cluster: Cluster) -> None:
 
 def upgrade_while_one_node_is_stopped(cluster: Cluster) -> None:
     """Upgrade again, now from a folder of all wheels."""
-    cluster.operator.run("pip wheel -c constraints.txt -w wheels '.[server]'")
+    cluster.operator.run("pip wheel --use-pep517 -c constraints.txt -w wheels '.[server]'")
     bundles = cluster.operator.write_bundles(f"{RENEW_WITH_WHEEL} wheels")
     cluster.n3.control("stop")
     output = cluster.n1.fail_to_install(bundles, cluster.manual.upgrade)

@@ -84,8 +84,8 @@ def _download_dependencies(host: Host, source: Path) -> None:
     index = host.share / "index"
     pip = (sys.executable, "-m", "pip", "--quiet")
     pins = ("--constraint", source / "constraints.txt")
-    # pysyncobj publishes no wheel, but is pure Python.
-    host.run(*pip, "wheel", *pins, "--no-deps", "--wheel-dir", index, "pysyncobj")
+    # pysyncobj publishes no wheel, but is pure Python. A pip before 23.1 builds one only with --use-pep517 or the package `wheel`.
+    host.run(*pip, "wheel", "--use-pep517", *pins, "--no-deps", "--wheel-dir", index, "pysyncobj")
     host.run(
         *(*pip, "download", *pins, "--dest", index, "--find-links", index),
         *("--only-binary=:all:", f"--python-version={DEBIAN_PYTHON}"),
