@@ -102,7 +102,7 @@ class StockEngine(MessageEngine):
         files = server.disk.open_directory(DATA_DIR)
         self.failed = asyncio.get_running_loop().create_future()
         self._resources.network = transport = cast("Any", self._create_transport(None, self))
-        await transport.start()
+        await transport.start(("", 0))  # the simulated network ignores the address to listen on
         self._resources.registry = PermissivePeerRegistry(
             files, node=server.name, directory="", members=self._nodes
         )
