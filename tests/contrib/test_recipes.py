@@ -322,7 +322,8 @@ def test_other_replicas_wait_while_the_job_runs_also_for_the_next_tick(fleet: Fl
 def test_failed_tick_is_repeated_only_with_recover_and_the_next_tick_runs(
     fleet: Fleet, locks, failure: str, is_safe_to_repeat: bool
 ) -> None:
-    assert "`recover=lambda day: holdfast.NOT_DONE`" in PAGE.with_name("once.md").read_text()
+    advice = SAFE_TO_REPEAT[1].removeprefix("wait=None, ").replace("tick", "day")
+    assert f"`{advice}`" in PAGE.with_name("once.md").read_text()
     first, second = fleet.start_replicas(2, *([SAFE_TO_REPEAT] if is_safe_to_repeat else []))
 
     def fail_while_the_other_waits() -> None:
