@@ -17,6 +17,7 @@ from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.protocol import bodies
+from holdfast.protocol.decoding import decode_problem
 from holdfast.runtime.background import start_task
 from holdfast.runtime.logs import log
 from holdfast.sessions.lease_keeper import fail_over_and_back_off
@@ -110,6 +111,8 @@ async def send_until_acknowledged(requester: Requester, request: Request, ttl: f
         finally:
             admission.places.leave()
         if response.code is None:
+            return response
+        if decode_problem(response.body).ended == "completed":  # by a cancelled call
             return response
         requester.warnings.warn(
             "background release or cancel was refused: %s", error_from_response(response)

@@ -323,3 +323,20 @@ async def test_release_logs_a_lost_lock_unless_the_holder_has_completed_it(
     assert await client.acquire_lock("k")
     await client.release_lock("k")
     assert ("lost the lock" in caplog.text) == is_lost
+
+
+@pytest.mark.parametrize(("ended", "is_reported"), [("expired", True), ("completed", False)])
+async def test_background_release_warns_of_an_ended_hold_unless_the_holder_has_completed_it(
+    kit, step, caplog, ended, is_reported
+):
+    """A cancelled call does not learn that its result was stored, so it releases a hold that the result has ended."""
+    unanswered = step(gate=kit.cluster.gate(), acts=False, refuse="not_held")
+    kit.cluster.script(RELEASE, unanswered, not_held(step, ended))
+    client = kit.client()
+    assert await client.acquire_lock("k")
+    releasing = asyncio.create_task(client.release_lock("k"))
+    await until(lambda: kit.cluster.calls(RELEASE))
+    releasing.cancel()
+    await asyncio.wait([releasing])
+    assert len(kit.cluster.calls(RELEASE)) == 2
+    assert ("was refused" in caplog.text) == is_reported
