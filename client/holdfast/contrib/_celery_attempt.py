@@ -112,7 +112,7 @@ class TaskAttempt:
         """Call `body`, or `recover` during a recovery, and record how it ended."""
         if self._recover is None and self._may_have_had_effect():
             raise RuntimeError(
-                "a base class called the body of a OnceTask twice in one attempt; use autoretry_for or self.retry instead"
+                "a base class called the handler of a OnceTask twice in one attempt; use autoretry_for or self.retry instead"
             ) from self.body_error
         if (grant := running_grant.get()) is not None and (loss := hold_of(grant).find_loss()):
             # The layers have outlasted the lease.

@@ -369,12 +369,12 @@ def find_once_function(given: Any, *, is_async: bool) -> tuple[OnceFunction, tup
     """Return the `OnceFunction` behind `given` (a function, method or task), and any bound arguments such as `self`.
 
     Raises:
-        TypeError: `given` is not a `once` function, has no `recover`, or does not match `is_async`.
+        TypeError: `given` is not a `once` handler, has no `recover`, or does not match `is_async`.
     """
     inner = unwrap_once(given)
     function = getattr(inner, ONCE_ATTRIBUTE, None)
     if not isinstance(function, OnceFunction):
-        raise TypeError(f"{given!r} is not a `once` function; pass the decorated function itself")
+        raise TypeError(f"{given!r} is not a `once` handler; pass the decorated function itself")
     if not function.has_recover:
         raise TypeError(
             f"{function.name} has no recover, so nothing can look up its work; pass recover= to once"

@@ -234,7 +234,7 @@ class KeyLookup:
                 return self._report("review", detail)
             yield Mark("body")
             yield from call.run_body()
-            return self._report("settled", "the body ran again")
+            return self._report("settled", "the handler ran again")
         call.hold.outcome = "no_effect"
         if left > 0:
             wait = f"for another {math.ceil(left)} s" if math.isfinite(left) else "at any time"
@@ -282,7 +282,7 @@ def parse_options(keywords: ReconcileKeywords) -> ReconcileOptions:
 def bind_functions(functions: Sequence[object], *, is_async: bool) -> BoundFunctions:
     """Return the distinct `once` functions behind the decorated `functions`. Raise `TypeError` if one cannot be reconciled."""
     if not functions:
-        raise TypeError("reconcile needs at least one `once` function")
+        raise TypeError("reconcile needs at least one `once` handler")
     found = [find_once_function(each, is_async=is_async) for each in functions]
     return list({(it[0], *map(id, it[1])): it for it in found}.values())
 

@@ -183,7 +183,7 @@ def _build_call_with_placeholders(
 def _explain_absent_arguments(function: OnceFunction, absent: Sequence[inspect.Parameter]) -> str:
     missing = f"the argument {absent[0].name!r}" if absent else "an argument"
     lacks_only_session = [each.name for each in absent] == [function.transaction.parameter]
-    remedy = _SESSION_REMEDY if lacks_only_session else "set keep=True if it is a `once` function"
+    remedy = _SESSION_REMEDY if lacks_only_session else "set keep=True if it is a `once` handler"
     return f"{missing} of {function.name} was not kept; {remedy}, and deliver this message again or resolve the key"
 
 

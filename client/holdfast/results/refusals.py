@@ -18,7 +18,7 @@ HELD_CODES: Final = frozenset({Code.HELD, Code.WAIT_TIMEOUT})
 
 DOUBT_REMEDY: Final = (
     "find out whether its work happened, and record that with `holdfast resolve` or client.resolve(); "
-    "a `once` function does so by itself if it has recover="
+    "a `once` handler does so by itself if it has recover="
 )
 PENDING_REMEDY: Final = "a webhook that calls settle(), or `holdfast reconcile`, settles it"
 

@@ -365,7 +365,7 @@ def _advise_on_reentry(hold: ClientHold, keys: tuple[str, ...], options: LockOpt
     """Return what a caller can do whose request for `keys` conflicts with its own `hold`."""
     granted = hold.response
     if isinstance(options, AttemptOptions):
-        return "a `once` function cannot enter a lock again; call it outside that lock"
+        return "a `once` handler cannot enter a lock again; call it outside that lock"
     if (granted.mode, granted.limit) != (options.mode, options.limit):
         held = _describe_mode(granted.mode, granted.limit)
         wanted = _describe_mode(options.mode, options.limit)

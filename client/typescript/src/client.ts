@@ -236,7 +236,7 @@ export class Client {
     );
   }
 
-  /** Look up the keys of `once` functions and payments that are in doubt or pending, and report on each. Any number of passes may run at once. */
+  /** Look up the keys of `once` handlers and payments that are in doubt or pending, and report on each. Any number of passes may run at once. */
   reconcile(
     functions: OnceFunction<never, unknown> | readonly OnceFunction<never, unknown>[],
     options: ReconcileOptions = {},
@@ -245,7 +245,7 @@ export class Client {
   }
 
   /**
-   * Look up the keys of `once` functions and payments as they fall due, until `signal` aborts or the client is closed.
+   * Look up the keys of `once` handlers and payments as they fall due, until `signal` aborts or the client is closed.
    *
    * An error of the cluster gives a warning and a pause. Any number of reconcilers may run at once.
    */
@@ -305,7 +305,7 @@ export class Client {
   }
 
   /**
-   * Start a call of a `once` function or a payment.
+   * Start a call of a `once` handler or a payment.
    *
    * Preparing a call computes a digest of its arguments. For a large batch, that would block the event loop beyond the lease.
    * So while all places are taken, a call only copies its arguments, if they can be copied, and is prepared once it has a place.

@@ -37,7 +37,7 @@ export class InDoubt extends NotAcquired {
     super(problem, subject);
     this.message +=
       "; find out whether its work happened, and record that with `holdfast resolve`;" +
-      " a `once` function does so by itself if it has `recover`";
+      " a `once` handler does so by itself if it has `recover`";
   }
 }
 
@@ -47,7 +47,7 @@ export class PayloadMismatch extends Refused {}
 /** No node responded in time, and the request had no effect. Try again later. */
 export class Unreachable extends HoldfastError {}
 
-/** The request may or may not have taken effect. A `once` function is safe to call again. */
+/** The request may or may not have taken effect. A `once` handler is safe to call again. */
 export class UnknownOutcome extends HoldfastError {}
 
 /** Another worker may hold the lock by now. Stop the work. */
@@ -68,7 +68,7 @@ export class ResultNotStorable extends HoldfastError {}
 /** The key is done, but this function cannot read its result. Do not repeat the work. */
 export class ResultNotReadable extends HoldfastError {}
 
-/** Throw this in the body or in `recover` if the provider has accepted the work and will decide later. */
+/** Throw this in the handler or in `recover` if the provider has accepted the work and will decide later. */
 export class Pending extends HoldfastError {
   /** The time after which `reconcile` looks the key up. The default is an hour. */
   readonly checkAfterMs: number;

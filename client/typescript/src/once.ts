@@ -38,7 +38,7 @@ import type { ErrorClass } from "./undecided.js";
 import { describeType, isEmpty, isPlainObject, listProperties } from "./values.js";
 import { type OnceAttempt, type ReleaseOutcome, RETAIN_MS_MAX, TEXT_BYTES_MAX } from "./wire.js";
 
-/** Return this from `recover` if the earlier attempt had no effect, so that the body runs again. */
+/** Return this from `recover` if the earlier attempt had no effect, so that the handler runs again. */
 export const NOT_DONE: unique symbol = Symbol.for("holdfast.NOT_DONE");
 
 /** What `done` returns. */

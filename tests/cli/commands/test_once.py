@@ -138,7 +138,7 @@ def test_recover_decides_whether_the_command_runs_again(job):
     ("options", "advice"),
     [
         ([], "let --recover check"),
-        (["--recover=exit 199"], "next call for this key runs --recover"),
+        (["--recover=exit 199"], "next call with --recover checks it"),
     ],
 )
 def test_failure_advises_recover_only_if_it_is_not_given(job, options, advice):

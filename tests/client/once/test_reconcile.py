@@ -482,7 +482,7 @@ def test_unusable_function_is_refused_before_any_request(cluster, hf):
     async def asynchronous(payment: str, amount: int) -> str: ...
 
     for function, message in (
-        (time_out, "not a `once` function"),
+        (time_out, "not a `once` handler"),
         (hf.once("p/{payment}")(time_out), "has no recover"),
         (cluster.connect().once("p", recover=find_paid)(asynchronous), "holdfast.connect$"),
     ):

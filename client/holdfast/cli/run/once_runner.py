@@ -313,7 +313,7 @@ class _OnceRun:
         advice = (
             "Check what it did, or let --recover check. To allow another run"
             if self._request.recover is None
-            else "The next call for this key runs --recover. To allow another run without that check"
+            else "The next call with --recover checks it. To allow another run without that check"
         )
         resolve = format_resolve_command(self._lock.key, token)
         return f"{advice}: {resolve} (if the work is done, add --result null)"

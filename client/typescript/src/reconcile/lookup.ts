@@ -37,7 +37,7 @@ export interface ReconcileOptions {
   olderThanMs?: number;
   /** The age from which a key that `recover` does not find is reopened. The default is an hour. This and `rerun` do not apply to payments. */
   reopenAfterMs?: number;
-  /** Runs the body instead of reopening the key. */
+  /** Runs the handler instead of reopening the key. */
   rerun?: boolean;
   /** The time after the first attempt from which `rerun` leaves the key open for a person. The default is 23 hours. */
   rerunWithinMs?: number;
@@ -274,7 +274,7 @@ async function settleOrReopen(
   await call.hold.mark(settings.rerun ? "body" : "not_done");
   if (!settings.rerun) return ["reopened"];
   await call.runBody();
-  return ["settled", "the body ran again"];
+  return ["settled", "the handler ran again"];
 }
 
 /** Return the time since the first attempt, by the store's clocks. Each run of the body restarts `ageMs`, which is from the grant. */

@@ -27,7 +27,7 @@ POLL_INTERVAL_SECONDS: Final = 0.5
 
 _REPLACED_EFFECT: Final = f"once and payment are refused: {CLUSTER_REPLACED_DETAIL}"
 _PERIOD_EFFECT: Final = (
-    "records may be missing: once functions with verify=True run recover before a first attempt, "
+    "records may be missing: once handlers with verify=True run recover before a first attempt, "
     "and others may repeat finished work; see `holdfast verification`"
 )
 
