@@ -20,16 +20,17 @@ ARGS ?=
 # The number of pytest workers. Three keep two cores busy, because many tests wait. Use WORKERS=0 for a debugger or `-s`.
 WORKERS ?= 3
 PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
-# `make newest` runs the client's tests, except static checks of the source, the handler checker's long scenarios, and MariaDB.
-NEWEST_TESTS := tests/client tests/interruption tests/testing -k "not mariadb" \
+# `make newest` runs the client's tests, except static checks of the source and the handler checker's long scenarios.
+NEWEST_TESTS := tests/client tests/interruption tests/testing \
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py \
   --ignore tests/testing/test_checker_verdicts.py --ignore tests/testing/test_checker_providers.py
-# `make newest` also runs the framework integration tests, except those that start brokers, clusters, MySQL or web servers.
-NEWEST_CONTRIB_TESTS := tests/contrib tests/programs/test_duplicates.py -k "not mysql and not mariadb" \
+# `make newest` also runs the framework integration tests, except those that start brokers, clusters or web servers.
+NEWEST_CONTRIB_TESTS := tests/contrib tests/programs/test_duplicates.py \
   $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
 # `make newest` runs the tests of the snapshot's fork even with `--tier fast`, because Python versions differ in how they fork.
 NEWEST_FORK_TESTS := tests/cluster/test_forked_snapshots.py tests/coordinator/raft/snapshot/test_forking.py -k "not sandbox"
-NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet $(ARGS)
+# Its environment has neither MySQL, MariaDB nor PgBouncer, so the tests that need them are reported as skipped.
+NEWEST_PYTEST := HOLDFAST_TEST_WITHOUT=mysql,mariadb,pgbouncer $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet $(ARGS)
 # The duration of `make torture`. Raise it for an overnight run.
 TORTURE_MINUTES ?= 10
 # `make bench-publish` runs on this interpreter, in its own virtual environment.

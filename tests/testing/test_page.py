@@ -28,8 +28,10 @@ def project(tmp_path: Path) -> Path:
 
 def run(project: Path) -> str:
     """Run pytest in the project directory, and return its output."""
+    # Without a folder of its own, pytest may spend the time limit on deleting the files of earlier test runs.
+    temporary = f"--basetemp={project / 'temporary'}"
     return subprocess.run(  # noqa: S603 - the page's own code
-        [sys.executable, "-m", "pytest", "-v", "--tb=short", *WITHOUT],
+        [sys.executable, "-m", "pytest", "-v", "--tb=short", temporary, *WITHOUT],
         cwd=project,
         capture_output=True,
         text=True,
