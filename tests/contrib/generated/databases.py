@@ -196,6 +196,9 @@ class AlchemyApplication:
     def is_connection_open(self):
         return self._connection is not None and not self._connection.closed
 
+    async def find_connection(self):
+        return self._connection or await resolve(self.owner.connection())
+
     def open_block(self, kind):
         return self.owner.begin() if kind == "begin" else self.owner.begin_nested()
 

@@ -23,6 +23,8 @@ SOON_SECONDS = 1.0
 
 QUERY = -1
 """The `count` of a cancellation that strikes a query of its own, before the step."""
+CONNECTION_QUERY = -2
+"""The same for a query that bypasses the session, as those of Holdfast do. It neither flushes nor shows the session its error."""
 
 _numbers = itertools.count()
 
@@ -243,6 +245,10 @@ class Run:
         elif count == QUERY:
             self._awaits_left = 0
             await resolve(self._application.act("read", self._number, ""))
+        elif count == CONNECTION_QUERY:
+            connection = await self._application.find_connection()
+            self._awaits_left = 0
+            await connection.exec_driver_sql("SELECT 1")
         else:
             self._awaits_left = max(count - 1, 0)
             if count == 0:

@@ -49,7 +49,7 @@ from .programs import (
     cases,
     list_steps,
 )
-from .runs import QUERY, Run
+from .runs import CONNECTION_QUERY, QUERY, Run
 
 SCALE = int(os.environ.get("HOLDFAST_TEST_TRANSACTIONS_SCALE", "1"))
 PROGRAMS = 120 * SCALE
@@ -149,6 +149,8 @@ class Comparison:
             yield undisturbed.outcome._replace(errors=(*errors, "CancelledError"))
         if names[position].removeprefix("end of ") in (*GUARDS, "begin", "commit", "outer commit"):
             yield self._run(program, Disturbance(kind, position, QUERY)).outcome
+            if program.owner != CONNECTION:
+                yield self._run(program, Disturbance(kind, position, CONNECTION_QUERY)).outcome
         for count in range(1, AWAITS_IN_A_STEP_MAX):
             run = self._run(program, Disturbance(kind, position, count))
             if run.cancelled_at != position:
@@ -288,6 +290,20 @@ FOUND_CASES = {
         Program(CONNECTION, (*LOCKED_WRITE, "read"), ("write", "commit")),
         "cancel",
         "read",
+    ),
+    "cancelled question after the commit of a joined session": (
+        Program(
+            JOINED,
+            (block("once", "hidden write", "commit"), "close", "outer commit"),
+            ("rollback", "write", "commit", "close", "outer commit"),
+        ),
+        "cancel",
+        "end of once",
+    ),
+    "cancelled question in a session with an unflushed object": (
+        Program(SESSION, (block("begin", "call", block("try", block("once", "add"))),)),
+        "cancel",
+        "end of once",
     ),
 }
 """The shortest programs of faults that have been found, each with the kind and the step of its disturbance."""
