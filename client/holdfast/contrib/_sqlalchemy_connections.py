@@ -153,6 +153,12 @@ class ConnectionWatch:
         for waiting in self._results:
             statements.add(waiting)
 
+    def attach_rolled_back(self, connection: Connection) -> None:
+        """Listen for the loss of a `connection` that the session keeps after a failed flush. No other event would report that."""
+        listeners = _find_listeners(connection) or _Listeners(connection)
+        listeners.open[self] = None
+        listeners.join_pool_events(connection)
+
     def add_result(self, observer: ResultObserver) -> WaitingObserver:
         """Let the `observer` of a `once` call wait for the session and all connections, also those attached later."""
         waiting = WaitingObserver(observer, _await_if_needed, began_at=observer.began_at)

@@ -175,6 +175,12 @@ def _list_open_connections(session: Session) -> list[Connection]:
     return [each for each in known if isinstance(each, Connection) and each.in_transaction()]
 
 
+def _list_rolled_back_connections(session: Session) -> list[Connection]:
+    """Return the session's own connections that have no transaction. After a failed flush, it keeps them until it ends its own."""
+    own = {*_list_alive(_connections.get(session, set()))} - {*_list_binds(session)}
+    return [each for each in own if not (each.closed or each.in_transaction())]
+
+
 def list_transactions(session: Session) -> list[Any]:
     """Return the open transactions of the session's connections."""
     return [each.get_transaction() for each in _list_open_connections(session)]
@@ -469,6 +475,9 @@ class SessionCommit:
             self._watches[outermost] = watch
         for connection in _list_open_connections(self._session):
             self._attach(watch, connection)
+        if outermost is not None and not outermost.is_active:
+            for connection in _list_rolled_back_connections(self._session):
+                watch.attach_rolled_back(connection)
         return watch
 
     def _attach(self, watch: ConnectionWatch, connection: Connection) -> None:
