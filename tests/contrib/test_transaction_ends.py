@@ -440,37 +440,6 @@ def test_interrupted_release_before_a_rollback_leaves_no_rows_to_the_next_commit
         block_until(lambda: describe(hf.read_lock("k")) == "failed")
 
 
-@pytest.mark.parametrize(
-    ("guard", "end"), [("lock", "close"), ("lock", "rollback"), ("once", "close")]
-)
-def test_interrupted_return_to_the_pool_frees_a_key_that_was_taken_after_a_failed_flush(
-    tmp_path, guard, end
-):
-    def interrupt(*_):
-        raise KeyboardInterrupt
-
-    with open_engine(f"sqlite:///{tmp_path}/without-tables.db") as engine, Cluster() as cluster:
-        hf, session = cluster.connect_sync(ttl=600), Session(engine)
-        add_order = hf.once("k", transaction=session)(lambda: session.add(Order(id="p")))
-        session.add(Order(id="o"))
-        with pytest.raises(exc.OperationalError):
-            session.flush()
-        if guard == "once":
-            add_order()
-        else:
-            with hf.lock("k", transaction=session):
-                pass
-        cluster.advance_sync(1)
-        assert list(cluster.held()) == ["k"]
-
-        sqlalchemy.event.listen(engine, "reset", interrupt, once=True)
-        with pytest.raises(KeyboardInterrupt):
-            getattr(session, end)()
-        cluster.advance_sync(1)
-        assert describe(info := hf.read_lock("k")) == "failed"
-        assert guard == "lock" or info.closed.by == "in_doubt"
-
-
 async def test_cancelled_commit_does_not_wait_for_the_release_of_each_further_key():
     async with Cluster() as cluster, AsyncSession() as session:
         hf = cluster.connect(ttl=600)

@@ -55,6 +55,9 @@ _listeners: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[_Listeners]]
 )
 """The listeners of each connection. The values are weak too, or their observers would keep an abandoned connection alive."""
 
+committed: Final[set[weakref.ref[SessionTransaction]]] = set()
+"""The transactions and savepoints whose session has reported a commit. Each reference removes itself."""
+
 
 class _Awaited(NamedTuple):
     """The transaction of one connection."""
@@ -87,6 +90,8 @@ class ConnectionWatch:
         """The position of the session's previous commit, unless the session has changed an object or rolled back since."""
         self._has_failed = False
         """Whether the session can store nothing more, although it has not left. Later observers wait until it has."""
+        self._has_missed_end = False
+        """Whether an observer has come after a connection's COMMIT or ROLLBACK, so that only the session knows the outcome."""
         self._awaited: list[_Awaited] = []
         self._statements: weakref.WeakKeyDictionary[Connection, StatementWatch] = (
             weakref.WeakKeyDictionary()
@@ -105,6 +110,10 @@ class ConnectionWatch:
     def _has_session_left(self) -> bool:
         outermost = None if self._outermost is None else self._outermost()
         return outermost is None or outermost.session.get_transaction() is not outermost
+
+    def _has_session_committed(self) -> bool:
+        outermost = None if self._outermost is None else self._outermost()
+        return outermost is not None and weakref.ref(outermost) in committed
 
     def _has_unflushed_objects(self) -> bool:
         outermost = None if self._outermost is None else self._outermost()
@@ -153,11 +162,11 @@ class ConnectionWatch:
         for waiting in self._results:
             statements.add(waiting)
 
-    def attach_rolled_back(self, connection: Connection) -> None:
-        """Listen for the loss of a `connection` that the session keeps after a failed flush. No other event would report that."""
+    def attach_ended(self, connection: Connection) -> None:
+        """Listen for the loss of a `connection` that the session keeps after its transaction, as it does after a failed flush."""
         listeners = _find_listeners(connection) or _Listeners(connection)
-        listeners.open[self] = None
-        listeners.join_pool_events(connection)
+        listeners.add_ending([self], connection)
+        self._has_missed_end = True
 
     def add_result(self, observer: ResultObserver) -> WaitingObserver:
         """Let the `observer` of a `once` call wait for the session and all connections, also those attached later."""
@@ -225,6 +234,8 @@ class ConnectionWatch:
         """Poll for the end, because a session that fails to give up a connection neither reports it nor closes its others."""
         if self._is_session_closing():
             self._awaited = [each for each in self._awaited if each.is_callers]
+            if self._has_missed_end and not self._has_session_committed():
+                self._discard()
         self.start_polling()
 
     # -- telling the observers
@@ -353,6 +364,12 @@ class _Listeners:
         if find_driver_connection(connection) is not None:
             connection.info[_INFO_KEY] = weakref.ref(self)
 
+    def add_ending(self, watches: Sequence[ConnectionWatch], connection: Connection) -> None:
+        """Tell `watches`, whose transaction is ending or has ended, if the connection is lost or returns to its pool."""
+        self._ending += [each for each in watches if each not in self._ending]
+        if watches:
+            self.join_pool_events(connection)  # some pools give one connection to several callers
+
     def note_error(self) -> None:
         """Tell the watches if an error is that of their COMMIT or ROLLBACK, and not one that comes after it."""
         if is_active(self._ending_transaction):
@@ -382,11 +399,9 @@ class _Listeners:
     def _begin_ending(self, connection: Connection) -> list[ConnectionWatch]:
         """Return the watches of the open transaction, which is about to end, and await the confirmation for them."""
         watches, self.open = list(self.open), {}
-        self._ending += watches
+        self.add_ending(watches, connection)
         transaction = connection.get_transaction()
         self._ending_transaction = None if transaction is None else weakref.ref(transaction)
-        if watches:
-            self.join_pool_events(connection)  # some pools give one connection to several callers
         return watches
 
     def _read_statements(self, connection: Connection, *_: object) -> None:

@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransactionOrigin, attributes, sessionmaker
 
-from holdfast.contrib._sqlalchemy_connections import ConnectionWatch, note_error, watch_for_lock
+from holdfast.contrib._sqlalchemy_connections import (
+    ConnectionWatch,
+    committed,
+    note_error,
+    watch_for_lock,
+)
 from holdfast.contrib._sqlalchemy_events import (
     SharedListeners,
     listen_at_one_of,
@@ -107,6 +112,7 @@ def _add_listeners() -> None:
     """Listen to all engines and sessions. Transactions come last, because everything in a tracked transaction must be seen."""
     watch_statements(note_error)
     _session_listeners.add("after_begin", _note_connection)
+    _session_listeners.add("after_commit", _note_commit)
     if _session_listeners.is_postponed("after_begin"):
         # No other event announces every session before its first connection, so this one cannot be postponed too.
         event.listen(Session, "after_transaction_create", _note_transaction)
@@ -165,6 +171,12 @@ def _note_connection(session: Session, _: SessionTransaction, connection: Connec
             each.watch_connection(connection)
 
 
+def _note_commit(session: Session) -> None:
+    """Record a commit, or the release of a savepoint. A `SessionCommit` would miss the event during which it is created."""
+    if (transaction := session.get_nested_transaction() or session.get_transaction()) is not None:
+        _add_reference(committed, transaction)
+
+
 def _list_binds(session: Session) -> list[Any]:
     """Return the engines and connections to which a session is bound. `Session.binds` is public from SQLAlchemy 2.1 on."""
     return [*filter(None, (session.bind, *getattr(session, "binds", {}).values()))]
@@ -175,8 +187,8 @@ def _list_open_connections(session: Session) -> list[Connection]:
     return [each for each in known if isinstance(each, Connection) and each.in_transaction()]
 
 
-def _list_rolled_back_connections(session: Session) -> list[Connection]:
-    """Return the session's own connections that have no transaction. After a failed flush, it keeps them until it ends its own."""
+def _list_ended_connections(session: Session) -> list[Connection]:
+    """Return the connections that the session has taken and still keeps, although their transactions have ended."""
     own = {*_list_alive(_connections.get(session, set()))} - {*_list_binds(session)}
     return [each for each in own if not (each.closed or each.in_transaction())]
 
@@ -391,7 +403,6 @@ class SessionCommit:
     def __init__(self, session: Session) -> None:
         self._session = session
         self.commit_count = 0
-        self._committed: SessionTransaction | None = None
         self._unchanged_since: int | None = None
         """The position of the last commit, unless the session has changed an object or rolled back since."""
         # The keys are weak, because no event reports the end of a transaction whose last ROLLBACK fails.
@@ -404,7 +415,6 @@ class SessionCommit:
         methods: dict[str, Listener] = {
             "after_rollback": self._note_rollback,
             "before_commit": self._watch_untracked_connections,
-            "after_commit": self._note_commit,
             "after_transaction_end": self._end_transaction,
             # `close` forgets its unflushed changes before it ends the transaction.
             "pending_to_transient": self._note_change,
@@ -445,7 +455,10 @@ class SessionCommit:
     def observe(self, observer: ResultObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
         watch = self._watch_open_connections()
-        self._assign_to_savepoint([watch.add_result(observer)])
+        waiting = watch.add_result(observer)
+        self._assign_to_savepoint([waiting])
+        if self._has_late_objects():
+            waiting.discard()
         return watch.has_ended
 
     def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
@@ -462,6 +475,12 @@ class SessionCommit:
         if (watch := self._find_watch()) is not None:
             self._attach(watch, connection)
 
+    def _has_late_objects(self) -> bool:
+        """Return whether objects have changed after the transaction's last flush, as in an `after_commit` listener."""
+        outermost = self._session.get_transaction()
+        is_over = outermost is not None and not outermost.is_active
+        return is_over and bool(_list_unflushed(self._session))
+
     def _find_watch(self) -> ConnectionWatch | None:
         outermost = self._session.get_transaction()
         return None if outermost is None else self._watches.get(outermost)
@@ -473,11 +492,10 @@ class SessionCommit:
         )
         if outermost is not None:
             self._watches[outermost] = watch
+            for connection in _list_ended_connections(self._session):
+                watch.attach_ended(connection)
         for connection in _list_open_connections(self._session):
             self._attach(watch, connection)
-        if outermost is not None and not outermost.is_active:
-            for connection in _list_rolled_back_connections(self._session):
-                watch.attach_rolled_back(connection)
         return watch
 
     def _attach(self, watch: ConnectionWatch, connection: Connection) -> None:
@@ -491,10 +509,6 @@ class SessionCommit:
         if self._find_watch() and weakref.ref(session.get_transaction()) not in _tracked:
             for bind in _list_binds(session):
                 self.watch_connection(session.connection(bind_arguments={"bind": bind}))
-
-    def _note_commit(self, session: Session) -> None:
-        # The event also reports the release of a savepoint.
-        self._committed = session.get_nested_transaction() or session.get_transaction()
 
     def _note_change(self, *_: object) -> None:
         self._unchanged_since = None
@@ -514,10 +528,10 @@ class SessionCommit:
         if ended.parent is None:
             self._end_outermost(ended)
         elif results := self._results_by_savepoint.pop(ended, None):
-            self._end_savepoint(results, is_released=ended is self._committed)
+            self._end_savepoint(results, is_released=weakref.ref(ended) in committed)
 
     def _end_outermost(self, ended: SessionTransaction) -> None:
-        is_committed = ended is self._committed
+        is_committed = weakref.ref(ended) in committed
         if is_committed:
             self.commit_count += 1
         self._unchanged_since = next_position() if is_committed else None
