@@ -233,6 +233,15 @@ def use_sessions_from_before_the_declaration(target, names):
         app.pay("unflushed", lambda: changing.delete(order))
 
 
+def declare_inside_listener_of_object_beside_one_of_class(target, name):
+    app = Application()
+    event.listen(app.find_target(target), name, lambda *_: None)
+    calls = listen_for_first_event(app.session, name, lambda: app.pay("late"))
+    app.serve_request()
+    assert calls
+    app.check_detection()
+
+
 def list_cases(kind):
     if kind == "older sessions":
         events = ("after_begin", "after_transaction_create", "after_begin after_transaction_create")
@@ -249,6 +258,7 @@ def list_cases(kind):
         *((call_inside_listener_of_own_session, *each) for each in own),
         *((call_inside_listener_of_own_connection, "connection", each) for each in ("after_cursor_execute", "commit", "rollback")),
         *((declare_inside_listener_of_async_session, "sessionmaker", each) for each in ("after_transaction_create", "after_begin")),
+        *((declare_inside_listener_of_object_beside_one_of_class, each, "after_commit") for each in ("Session", "sessionmaker")),
         (declare_with_idle_listeners_everywhere, "all", "all"),
     ]  # fmt: skip
 

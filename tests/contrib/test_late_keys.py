@@ -5,7 +5,7 @@ A session stays in that state after a failed flush, and passes through it while 
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 import sqlalchemy
@@ -89,6 +89,26 @@ def test_interrupted_return_to_the_pool_frees_the_key(cluster, hf, engine, guard
         getattr(session, end)()
     cluster.advance_sync(1)
     assert read_state(hf, "k") == FAILURE[guard]
+
+
+@pytest.mark.parametrize(("is_rolled_back", "expected"), [(False, "in_doubt"), (True, "done")])
+def test_call_that_catches_the_sessions_refusal_is_done_only_with_its_row(
+    hf, engine, is_rolled_back, expected
+):
+    def insert():
+        with suppress(exc.SQLAlchemyError):
+            session.execute(text("INSERT INTO orders (id) VALUES ('o')"))
+
+    with Session(engine) as session:
+        fail_a_flush(session)
+        if is_rolled_back:
+            session.rollback()
+        run_guarded(hf, "once", "k", session, insert)
+        with suppress(exc.PendingRollbackError):
+            session.commit()
+    with Session(engine) as session:
+        assert (session.get(Order, "o") is not None) == is_rolled_back
+    assert read_state(hf, "k") == expected
 
 
 def test_key_waits_for_the_next_transaction_of_a_connection_from_get_bind(cluster, hf, engine):

@@ -89,6 +89,8 @@ They are remembered because a repeated `book` finds its own uncommitted rows, an
 """
 
 _session_listeners: Final = SharedListeners(Session)
+_commit_listeners: Final = SharedListeners(Session)
+"""These reach an older session only when it is next used, because it may be running an `after_commit` listener of its own."""
 
 _first_watched_session: float = math.inf
 """The `hash_key` from which on sessions are younger than the listeners. SQLAlchemy numbers its sessions in order."""
@@ -112,7 +114,7 @@ def _add_listeners() -> None:
     """Listen to all engines and sessions. Transactions come last, because everything in a tracked transaction must be seen."""
     watch_statements(note_error)
     _session_listeners.add("after_begin", _note_connection)
-    _session_listeners.add("after_commit", _note_commit)
+    _commit_listeners.add("after_commit", _note_commit)
     if _session_listeners.is_postponed("after_begin"):
         # No other event announces every session before its first connection, so this one cannot be postponed too.
         event.listen(Session, "after_transaction_create", _note_transaction)
@@ -122,16 +124,21 @@ def _add_listeners() -> None:
         listen_at_one_of(_note_use, (Session, "before_attach"), (Session, "after_attach"))
 
 
+def _extend_listeners_to(session: Session) -> None:
+    _session_listeners.extend_to(session)
+    _commit_listeners.extend_to(session)
+
+
 def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
-        _session_listeners.extend_to(session)
+        _extend_listeners_to(session)
         _add_reference(_tracked, transaction)
         _add_reference(_find_own_transactions(), transaction)
 
 
 def _note_use(session: Session, *_: object) -> None:
     """Make up for a postponed `_note_transaction` when a session gets a connection or an object."""
-    _session_listeners.extend_to(session)
+    _extend_listeners_to(session)
     transaction = session.get_transaction()
     if transaction is None or weakref.ref(transaction) in _tracked:
         return
@@ -332,7 +339,7 @@ def resolve_owner(given: object, *, is_async: bool) -> Session | Connection | No
         return found
     if not isinstance(found, Session):
         return None
-    _session_listeners.extend_to(found)  # its transaction may be older than the listeners
+    _extend_listeners_to(found)  # its transaction may be older than the listeners
     return found
 
 
