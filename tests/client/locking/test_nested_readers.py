@@ -160,6 +160,23 @@ async def test_blocking_dispatcher_whose_threads_release_its_locks_stops_enterin
     writing.cancel()
 
 
+async def test_blocking_reader_outside_a_task_enters_again_after_its_own_release(
+    cluster: Cluster,
+) -> None:
+    hf, loop = cluster.connect_sync(), asyncio.get_running_loop()
+
+    def read_twice() -> asyncio.Task[bool]:
+        with hf.shared("k") as outer:
+            writing = asyncio.run_coroutine_threadsafe(queue_writer(cluster, "k"), loop).result(30)
+            for _ in range(2):
+                inner = hf.shared("k")
+                assert inner.acquire() is outer
+                inner.release()
+        return writing
+
+    assert await cluster.run(await asyncio.to_thread(read_twice))
+
+
 async def test_further_key_is_waited_for_and_its_refusal_names_all_keys(
     cluster: Cluster, hf: holdfast.AsyncClient
 ) -> None:

@@ -18,6 +18,7 @@ from holdfast_coordinator.raft.membership.peers import (
     HandshakeVerdict,
     RegisteredDirectory,
 )
+from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
 N4 = Member("n4", ("there", 4), "http://there:4")
 
@@ -97,6 +98,20 @@ class TestALearner:
         acknowledge(node, "n2", "n3", "n5")
         beat(node)
         assert voters(node) == "n1 n2 n3 n5"
+
+    def test_learner_catches_up_again_after_another_directory_is_admitted_for_it(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        node = joining()
+        beat(node)
+        first_goal = node.kernel.last_index
+        monkeypatch.setattr(Membership, "_find_admit_index", lambda *_: first_goal)
+        acknowledge(node, "n2", "n3", "n4")
+        beat(node)
+        assert voters(node) == "n1 n2 n3"
+        acknowledge(node, "n2", "n3", "n4")
+        beat(node)
+        assert voters(node) == "n1 n2 n3 n4"
 
     def test_learner_is_not_promoted_while_too_few_voters_are_responsive(self) -> None:
         """A joining node that has caught up must not become a voter while too few of the existing voters respond.

@@ -136,6 +136,14 @@ async def test_node_with_a_rolled_back_data_directory_is_refused_until_replaced(
     await cluster.stop("n3")
     await cluster.start("n3")
     assert cluster.refused("n3") == {"n3": ROLLED_BACK}, "it knows before any handshake"
+    await cluster.stop("n2")
+    rejected = cluster.engines["n3"].stats.frames_rejected
+    before = rejected[ROLLED_BACK]
+    older = await cluster.start("n2", is_older=True)
+    await until(lambda: rejected[ROLLED_BACK] > before)
+    assert not older.connected_peers, "it also refuses a peer that cannot detect the reset"
+    await cluster.stop("n2")
+    await cluster.start("n2")
     await cluster.start("n1")
     await until(lambda: cluster.leader() is not None and bool(cluster.refused("n1")))
     assert "move the directory away" in await cluster.replace("n3")
