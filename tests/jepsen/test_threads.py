@@ -4,6 +4,8 @@
 """
 
 import os
+import subprocess
+import sys
 from collections import Counter
 
 import pytest
@@ -13,6 +15,7 @@ from holdfast.blocking.loop_thread import LoopThread
 from holdfast.once.keeping import KeepingBlock
 from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.session import Session
+from holdfast_jepsen.threads import workload
 from holdfast_jepsen.threads.network import LOOP_FAULTS, STREAM_FAULTS
 from holdfast_jepsen.threads.workload import FAULTS, FIRST_TRANSACTION_SEED, SIGNALS, run_seed
 
@@ -67,6 +70,16 @@ def test_no_interleaving_breaks_an_invariant():
 @pytest.mark.release
 def test_thread_interleaving_is_deterministic_per_seed():
     assert [run_seed(seed) for seed in range(8)] == [run_seed(seed) for seed in range(8)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *TRANSACTION_SEEDS[:3]])
+def test_command_repeats_a_seed_as_it_runs_after_others(seed):
+    run_seed(seed)
+    report = run_seed(seed)
+    command = [sys.executable, "-m", "holdfast_jepsen.threads", str(seed)]
+    printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout  # noqa: S603 - this interpreter
+    assert printed.startswith(f"{report.lines} lines; reached {dict(report.reached)}")
 
 
 def list_holds_before_the_session_ends(monkeypatch):
@@ -131,3 +144,11 @@ def test_random_thread_interleavings_expose_each_injected_bug(monkeypatch, plant
         2_000
     )  # the rarest mistake shows in one seed of 150, and every edit of the client changes which
     assert any(violation in each for seed in seeds for each in run_seed(seed).violations)
+
+
+@pytest.mark.slow
+def test_result_that_differs_from_the_bodys_is_reported(monkeypatch):
+    charge = workload._Run.charge_body
+    monkeypatch.setattr(workload._Run, "charge_body", lambda run, key: -charge(run, key))
+    found = (each for seed in GATE_SEEDS for each in run_seed(seed).violations)
+    assert any("which no body has returned" in each for each in found)

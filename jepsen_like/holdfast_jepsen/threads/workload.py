@@ -17,6 +17,7 @@ import contextvars
 import dis
 import functools
 import gc
+import importlib
 import logging
 import random
 import sys
@@ -33,6 +34,7 @@ import holdfast
 from holdfast.blocking import direct_stream, loop_thread, thread_streams
 from holdfast.blocking.lock import BlockingLock
 from holdfast.client import Ports, Settings
+from holdfast.once.keeping import watch_session
 from holdfast.options import build_hooks
 from holdfast.sessions import holds
 from holdfast.table.operations import ForceRelease, Release
@@ -112,6 +114,8 @@ class Report:
 
 def run_seed(seed: int) -> Report:
     """Simulate threads that share one client, with the schedule and faults that `seed` determines, and return the report."""
+    if seed >= FIRST_TRANSACTION_SEED:
+        _start_watching_sqlalchemy()
     was_collecting = gc.isenabled()
     gc.disable()  # a finalizer would run at a line that no seed determines
     logging.disable(logging.ERROR)
@@ -121,6 +125,14 @@ def run_seed(seed: int) -> Report:
         logging.disable(logging.NOTSET)
         if was_collecting:
             gc.enable()
+
+
+def _start_watching_sqlalchemy() -> None:
+    """Do what the first lock with `transaction=` does in a process. Those lines would give that run another schedule."""
+    from sqlalchemy.orm import Session  # slow to import, and few seeds need it
+
+    importlib.import_module("holdfast.blocking.transaction_lock")
+    watch_session(Session(), is_async=False)
 
 
 def check_seeds(seeds: Iterable[int]) -> list[str]:
@@ -169,8 +181,10 @@ class _Run:
         """The number of calls that have begun for each key."""
         self.forced_keys: set[str] = set()
         """The keys that an operator took from a holder, which may still charge beside its successor."""
-        self.results: dict[str, int] = {}
-        """The result of each charged key, which is unique."""
+        self.results: dict[str, list[int]] = {}
+        """The results of each charged key, which are unique. Only a forced key may have several."""
+        self.returned: dict[str, int] = {}
+        """The result that the first successful call of each key has returned."""
         self.running: Counter[int] = Counter()
         self.used: set[int] = set()
         """The tokens under which a body has begun."""
@@ -407,7 +421,8 @@ class _Run:
             raise BodyError
         if key in self.results and key not in self.forced_keys:
             self.report.violations.append(f"the body of once ran twice for {key}")
-        result = self.results[key] = len(self.results) + 1
+        result = sum(map(len, self.results.values())) + 1
+        self.results.setdefault(key, []).append(result)
         self.run_body(None)
         if "reentered block" in self.calls:
             with self.client.lock(key, reentrant=True) as grant:
@@ -419,7 +434,7 @@ class _Run:
     def recover(self, key: str) -> int | holdfast.NotDone:
         self.report.reached["recover"] += 1
         self.run_body(None)
-        return self.results.get(key, holdfast.NOT_DONE)
+        return self.results[key][-1] if key in self.results else holdfast.NOT_DONE
 
     def locked_body(self, key: str) -> None:
         self.run_body(None)
@@ -473,8 +488,10 @@ class _Run:
             )
 
     def check_result(self, key: str, result: int) -> None:
-        if result != self.results.get(key):
+        if result not in self.results.get(key, ()):
             self.report.violations.append(f"{key} returned {result}, which no body has returned")
+        if result != (first := self.returned.setdefault(key, result)):
+            self.report.violations.append(f"{key} returned {first}, and then {result}")
         if not self.node.query_table(functools.partial(_is_done, key)):
             self.report.violations.append(f"{key} returned a result that is not stored")
 
