@@ -89,8 +89,6 @@ They are remembered because a repeated `book` finds its own uncommitted rows, an
 """
 
 _session_listeners: Final = SharedListeners(Session)
-_commit_listeners: Final = SharedListeners(Session)
-"""These reach an older session only when it is next used, because it may be running an `after_commit` listener of its own."""
 
 _first_watched_session: float = math.inf
 """The `hash_key` from which on sessions are younger than the listeners. SQLAlchemy numbers its sessions in order."""
@@ -107,6 +105,8 @@ def start_watching() -> None:
             next_session = Session().hash_key
             if next_session > _FIRST_SESSION:
                 _session_listeners.extend_to_existing()
+            # This one reaches an older session only at its next use, because that session may be running a listener of its own.
+            _session_listeners.add("after_commit", _note_commit)
             _first_watched_session = next_session
 
 
@@ -114,7 +114,6 @@ def _add_listeners() -> None:
     """Listen to all engines and sessions. Transactions come last, because everything in a tracked transaction must be seen."""
     watch_statements(note_error)
     _session_listeners.add("after_begin", _note_connection)
-    _commit_listeners.add("after_commit", _note_commit)
     if _session_listeners.is_postponed("after_begin"):
         # No other event announces every session before its first connection, so this one cannot be postponed too.
         event.listen(Session, "after_transaction_create", _note_transaction)
@@ -124,21 +123,16 @@ def _add_listeners() -> None:
         listen_at_one_of(_note_use, (Session, "before_attach"), (Session, "after_attach"))
 
 
-def _extend_listeners_to(session: Session) -> None:
-    _session_listeners.extend_to(session)
-    _commit_listeners.extend_to(session)
-
-
 def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
-        _extend_listeners_to(session)
+        _session_listeners.extend_to(session)
         _add_reference(_tracked, transaction)
         _add_reference(_find_own_transactions(), transaction)
 
 
 def _note_use(session: Session, *_: object) -> None:
     """Make up for a postponed `_note_transaction` when a session gets a connection or an object."""
-    _extend_listeners_to(session)
+    _session_listeners.extend_to(session)
     transaction = session.get_transaction()
     if transaction is None or weakref.ref(transaction) in _tracked:
         return
@@ -181,7 +175,7 @@ def _note_connection(session: Session, _: SessionTransaction, connection: Connec
 def _note_commit(session: Session) -> None:
     """Record a commit, or the release of a savepoint. A `SessionCommit` would miss the event during which it is created."""
     if (transaction := session.get_nested_transaction() or session.get_transaction()) is not None:
-        _add_reference(committed, transaction)
+        committed.add(weakref.ref(transaction, committed.discard))
 
 
 def _list_binds(session: Session) -> list[Any]:
@@ -339,7 +333,7 @@ def resolve_owner(given: object, *, is_async: bool) -> Session | Connection | No
         return found
     if not isinstance(found, Session):
         return None
-    _extend_listeners_to(found)  # its transaction may be older than the listeners
+    _session_listeners.extend_to(found)  # its transaction may be older than the listeners
     return found
 
 
