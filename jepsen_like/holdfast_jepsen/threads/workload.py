@@ -220,6 +220,9 @@ class _Run:
         scheduler, rng = self.scheduler, self.rng
         with self.replace_blocking_calls():
             self.work_once("once", "warm-up")
+            # After `close`, a transaction's release takes this lock on a second loop. A real lock would stop the scheduler.
+            cores: Any = self.client._ensure_loop_thread().client._cores
+            cores._mutex = ScheduledLock(scheduler)
             if rng.random() < DIRECT_STREAMS_CHANCE:
                 parents: Any = self.network.parents
                 self.client._ensure_loop_thread().driver._streams._parents = parents
