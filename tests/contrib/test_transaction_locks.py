@@ -23,6 +23,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import holdfast
 from holdfast.contrib.django import get_client
 from holdfast.fencing.sql import SqlGuard, fences_table
+from holdfast.grant import hold_of
 from holdfast.testing import Cluster
 from kit.waiting import block_until, until
 
@@ -427,6 +428,23 @@ def test_lock_that_is_lost_after_its_block_is_reported_and_the_commit_succeeds(t
     block_until(lambda: lost == [grant])
     assert (grant.is_lost, state(shop), shop.totals()[1]) == (True, "expired", 1)
     assert "lost the lock on 'k'" in caplog.text
+
+
+@pytest.mark.parametrize(("is_extended", "expected"), [(True, "released"), (False, "expired")])
+async def test_lock_whose_lease_seems_over_at_the_commit_is_not_renewed_for_good(
+    is_extended, expected
+):
+    async with Cluster() as cluster:
+        hf, session, lost = cluster.connect(ttl=600), AsyncSession(), []
+        await session.begin()
+        async with hf.lock("k", transaction=session, on_lost=lost.append) as grant:
+            lease = hold_of(grant).lease
+        deadline, lease.deadline = lease.deadline, 0.0
+        await session.commit()
+        if is_extended:  # by a response that the loop had not read yet
+            lease.deadline = deadline
+        await cluster.advance(700)
+        assert (describe(await hf.read_lock("k")), bool(lost)) == (expected, not is_extended)
 
 
 @only_django

@@ -256,7 +256,8 @@ class _KeptLock:
             return None
         if hold.remaining() > 0.0 or hold.find_loss_code() is LossCode.CLOSED:
             return self._client._run_after_commit(self._release(), self._log_failure())  # noqa: SLF001 - see `CommitClient`
-        hold.leave(self._use)  # like any lost lock, it is left to expire
+        if hold.leave(self._use):
+            hold.session.end_overdue_in_background(hold)
         return None
 
     def _release(self) -> Flow:

@@ -152,6 +152,9 @@ class HoldSession(Protocol):
     def leave_in_background(self, hold: ClientHold, user: object) -> None:
         """Record that `user`, such as a transaction, no longer needs the lock. If no user is left, release it in the background."""
 
+    def end_overdue_in_background(self, hold: ClientHold) -> None:
+        """Report the loss of a hold whose last user has found it overdue, or release it if its lease has been extended since."""
+
     def leave_when(self, has_ended: Callable[[], bool], hold: ClientHold, user: object) -> None:
         """Poll for the end of a transaction that is ending, and then call `leave_in_background`."""
 

@@ -296,6 +296,22 @@ class Session:
             except RuntimeError:
                 log.debug("a hold is left to expire: the client's event loop has closed")
 
+    def end_overdue_in_background(self, hold: ClientHold) -> None:
+        """End a hold whose last user has found it overdue. Like any lost lock, it is left to expire. Thread-safe.
+
+        Until the session has ended, a late response can still extend its lease. The hold is then released, or it would be renewed
+        for as long as the client runs.
+        """
+
+        def end_hold() -> None:
+            self._end_if_overdue(hold)
+            self.clean_up(hold)
+
+        try:
+            self.ended.get_loop().call_soon_threadsafe(end_hold)
+        except RuntimeError:
+            log.debug("a hold is left to expire: the client's event loop has closed")
+
     def leave_when(self, has_ended: Callable[[], bool], hold: ClientHold, user: object) -> None:
         """Poll for the end of a transaction that is ending, and then call `leave_in_background`. Thread-safe."""
 
