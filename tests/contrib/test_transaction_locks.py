@@ -439,12 +439,15 @@ async def test_lock_whose_lease_seems_over_at_the_commit_is_not_renewed_for_good
         await session.begin()
         async with hf.lock("k", transaction=session, on_lost=lost.append) as grant:
             lease = hold_of(grant).lease
+        other = await hf.lock("other").acquire()
         deadline, lease.deadline = lease.deadline, 0.0
         await session.commit()
+        await cluster.settle()
         if is_extended:  # by a response that the loop had not read yet
             lease.deadline = deadline
         await cluster.advance(700)
         assert (describe(await hf.read_lock("k")), bool(lost)) == (expected, not is_extended)
+        assert other.is_lost is not is_extended
 
 
 @only_django

@@ -80,6 +80,9 @@ if TYPE_CHECKING:
 IDLE_CHECK_SECONDS: Final = 3.0
 """The interval at which `retire_when_idle` checks. It ends a session of the default TTL before its first renewal."""
 
+LATE_RESPONSE_SECONDS: Final = 0.1
+"""The time that an event loop gets after a stall to read the responses that have arrived meanwhile."""
+
 
 class Session:
     """An open session and the locks that it holds."""
@@ -300,15 +303,21 @@ class Session:
         """End a hold whose last user has found it overdue. Like any lost lock, it is left to expire. Thread-safe.
 
         Until the session has ended, a late response can still extend its lease. The hold is then released, or it would be renewed
-        for as long as the client runs.
+        for as long as the client runs. The pause lets a stalled loop read that response, which also saves the session's
+        other locks.
         """
 
-        def end_hold() -> None:
+        async def end_after_pause() -> None:
+            await self.requester.clock.sleep_until(self._now() + LATE_RESPONSE_SECONDS)
             self._end_if_overdue(hold)
             self.clean_up(hold)
 
+        def start_pause() -> None:
+            if not self.ended.done():
+                self._background.spawn(end_after_pause(), "end an overdue hold")
+
         try:
-            self.ended.get_loop().call_soon_threadsafe(end_hold)
+            self.ended.get_loop().call_soon_threadsafe(start_pause)
         except RuntimeError:
             log.debug("a hold is left to expire: the client's event loop has closed")
 
