@@ -28,8 +28,9 @@ from .usages import USAGES
 from .worker_process import start_worker
 
 SCALE = int(os.environ.get("HOLDFAST_TEST_PROGRAMS_SCALE", "1"))
-SERIES_MAX = 6
-"""After a disruption, the number of open connections may rise a few times in a row before it falls again."""
+SERIES_MAX = 10
+"""A count may rise in several series before it falls again. After a disruption, the open connections do. So do the grants in the
+contexts of cancelled timers, because an event loop drops those only when it has more than a hundred."""
 OBSERVER_TIMEOUT = 5
 """The `timeout` of an observer in a loss of quorum, which must outlast it."""
 
