@@ -389,6 +389,8 @@ async def is_awaited_in_transaction() -> bool:
 
 
 def _is_in_transaction(connection: Any) -> bool:
+    if _has_failed_to_restore_autocommit(connection):
+        return False
     if not connection.in_atomic_block:
         is_connected = connection.connection is not None
         return is_connected and not connection.autocommit
@@ -419,6 +421,16 @@ def _has_lost_transaction(connection: Any) -> bool:
         or not getattr(driver_connection, "open", True)  # MySQL
     )
     return bool(is_closed and not connection.autocommit)
+
+
+def _has_failed_to_restore_autocommit(connection: Any) -> bool:
+    """Return whether autocommit is off only because an outermost `atomic` block has ended on a lost connection."""
+    is_in_own_block = connection.in_atomic_block and getattr(connection, "commit_on_exit", True)
+    return (
+        not is_in_own_block
+        and _has_lost_transaction(connection)
+        and bool(connection.settings_dict["AUTOCOMMIT"])
+    )
 
 
 def _is_in_test_case(connection: Any) -> bool:

@@ -39,6 +39,7 @@ from kit.mysql import to_sqlalchemy_url
 from .databases import AlchemyApplication, DjangoApplication, Server, run_without_loop
 from .programs import (
     CONNECTION,
+    DJANGO,
     GUARDS,
     IN_SAVEPOINT,
     JOINED,
@@ -319,3 +320,13 @@ def test_program_of_a_found_fault_keeps_the_four_properties(comparison, name):
     kind = kind if kind in comparison.list_kinds() else "interrupt"
     for count in range(8 if kind == "cancel" else 1):
         comparison.check(program, Disturbance(kind, position, count))
+
+
+@pytest.mark.parametrize(
+    "later", [(), (block("try", block("begin")),)], ids=["at once", "after atomic"]
+)
+@pytest.mark.parametrize("setup", [on("mysql", "django"), on("postgres", "django")])
+def test_lost_connection_of_django_is_not_refused_as_one_without_autocommit(comparison, later):
+    failed_commit = block("try", block("begin", "write", block("try", "read")))
+    program = Program(DJANGO, (failed_commit, *later, block("lock", "write")))
+    comparison.check(program, Disturbance("lose request", list_steps(program.root).index("read")))
