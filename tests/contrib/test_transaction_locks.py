@@ -450,6 +450,35 @@ async def test_lock_whose_lease_seems_over_at_the_commit_is_not_renewed_for_good
         assert other.is_lost is not is_extended
 
 
+async def commit_before_a_late_renewal(hf):
+    """Commit a transaction that keeps `k` while its lease seems over. Then extend the lease, as an unread response would."""
+    session = AsyncSession()
+    await session.begin()
+    async with hf.lock("k", transaction=session) as grant:
+        lease = hold_of(grant).lease
+    deadline, lease.deadline = lease.deadline, 0.0
+    await session.commit()
+    lease.deadline = deadline
+    return grant.token
+
+
+async def test_caller_can_lock_a_key_again_whose_lease_seemed_over_at_its_commit(tmp_path):
+    async with holdfast.connect(f"sqlite:///{tmp_path}/locks.db", ttl=600) as hf:
+        token = await commit_before_a_late_renewal(hf)
+        async with hf.lock("k", wait=30) as grant:
+            assert grant.token > token
+
+
+def test_lock_whose_lease_seemed_over_at_the_commit_ends_with_its_event_loop(tmp_path):
+    hf = holdfast.connect(f"sqlite:///{tmp_path}/locks.db", ttl=600)
+
+    async def lock_again():
+        async with hf, hf.lock("k", wait=30) as grant:
+            return grant.token
+
+    assert asyncio.run(commit_before_a_late_renewal(hf)) < asyncio.run(lock_again())
+
+
 @only_django
 def test_transaction_that_becomes_unobservable_in_the_block_is_reported(shop, caplog):
     with lock(shop):

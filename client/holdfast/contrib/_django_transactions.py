@@ -424,7 +424,7 @@ def _has_lost_transaction(connection: Any) -> bool:
 
 
 def _has_failed_to_restore_autocommit(connection: Any) -> bool:
-    """Return whether autocommit is off only because an outermost `atomic` block has ended on a lost connection."""
+    """Return whether a lost connection has autocommit off against its settings, as after the end of an outermost `atomic` block."""
     is_in_own_block = connection.in_atomic_block and getattr(connection, "commit_on_exit", True)
     return (
         not is_in_own_block

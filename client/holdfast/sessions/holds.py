@@ -291,6 +291,8 @@ class HoldRegistry:
             for hold in self._valid_holds_of_holder(key, holder):
                 if hold.response.mode == options.mode == "shared":
                     continue
+                if hold.kept is not None and not hold.users:
+                    continue  # its transaction has ended, and its release follows
                 message = f"{key!r} is held by the caller itself ({_advise_on_reentry(hold, keys, options)})"
                 if hold.kept is not None and hold.is_only_kept:
                     if _leave_ended_transactions(hold):

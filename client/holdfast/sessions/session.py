@@ -307,14 +307,15 @@ class Session:
         other locks.
         """
 
-        async def end_after_pause() -> None:
-            await self.requester.clock.sleep_until(self._now() + LATE_RESPONSE_SECONDS)
+        def end_hold(_pause: object) -> None:
             self._end_if_overdue(hold)
             self.clean_up(hold)
 
         def start_pause() -> None:
             if not self.ended.done():
-                self._background.spawn(end_after_pause(), "end an overdue hold")
+                pause = self.requester.clock.sleep_until(self._now() + LATE_RESPONSE_SECONDS)
+                # The callback also runs if the event loop ends and cancels the pause.
+                self._background.spawn(pause, "end an overdue hold").add_done_callback(end_hold)
 
         try:
             self.ended.get_loop().call_soon_threadsafe(start_pause)
