@@ -83,6 +83,8 @@ IDLE_CHECK_SECONDS: Final = 3.0
 LATE_RESPONSE_SECONDS: Final = 0.1
 """The time that an event loop gets after a stall to read the responses that have arrived meanwhile."""
 
+LEFT_TO_EXPIRE_MESSAGE: Final = "a hold is left to expire: the client's event loop has closed"
+
 
 class Session:
     """An open session and the locks that it holds."""
@@ -163,14 +165,19 @@ class Session:
 
     def _pass_to_own_loop(self, step: Callable[..., object], *arguments: object) -> bool:
         """On another event loop, pass `step` to the session's and return True. `resume_on_new_loop` makes up for a closed loop."""
-        loop = self.ended.get_loop()
-        if find_running_loop() in (loop, None):
+        if find_running_loop() in (self.ended.get_loop(), None):
             return False
-        try:
-            loop.call_soon_threadsafe(step, *arguments)
-        except RuntimeError:
-            log.debug("a step is left to the session's next event loop")
+        self._call_soon(
+            step, *arguments, if_closed="a step is left to the session's next event loop"
+        )
         return True
+
+    def _call_soon(self, step: Callable[..., object], *arguments: object, if_closed: str) -> None:
+        """Schedule `step` on the session's event loop, or log `if_closed` if that loop has closed. Thread-safe."""
+        try:
+            self.ended.get_loop().call_soon_threadsafe(step, *arguments)
+        except RuntimeError:
+            log.debug(if_closed)
 
     @property
     def background(self) -> BackgroundTasks:
@@ -294,17 +301,14 @@ class Session:
         """Remove `user` from the lock's users, and release the lock if none is left. Never blocks, so it is safe in a finalizer."""
         if user in hold.users and hold.leave(user):
             hold.abandon()
-            try:
-                self.ended.get_loop().call_soon_threadsafe(self.clean_up, hold)
-            except RuntimeError:
-                log.debug("a hold is left to expire: the client's event loop has closed")
+            self._call_soon(self.clean_up, hold, if_closed=LEFT_TO_EXPIRE_MESSAGE)
 
     def end_overdue_in_background(self, hold: ClientHold) -> None:
-        """End a hold whose last user has found it overdue. Like any lost lock, it is left to expire. Thread-safe.
+        """End a hold that is no longer in use, and whose lease or time limit seems to have run out. Thread-safe.
 
-        Until the session has ended, a late response can still extend its lease. The hold is then released, or it would be renewed
-        for as long as the client runs. The pause lets a stalled loop read that response, which also saves the session's
-        other locks.
+        A stalled event loop may not have read the latest renewal yet, so the decision follows a short pause. If the hold is still
+        overdue then, the session ends, and its locks are left to expire. Otherwise the hold is released, or it would be renewed for
+        as long as the client runs.
         """
 
         def end_hold(_pause: object) -> None:
@@ -317,10 +321,7 @@ class Session:
                 # The callback also runs if the event loop ends and cancels the pause.
                 self._background.spawn(pause, "end an overdue hold").add_done_callback(end_hold)
 
-        try:
-            self.ended.get_loop().call_soon_threadsafe(start_pause)
-        except RuntimeError:
-            log.debug("a hold is left to expire: the client's event loop has closed")
+        self._call_soon(start_pause, if_closed=LEFT_TO_EXPIRE_MESSAGE)
 
     def leave_when(self, has_ended: Callable[[], bool], hold: ClientHold, user: object) -> None:
         """Poll for the end of a transaction that is ending, and then call `leave_in_background`. Thread-safe."""
@@ -330,10 +331,8 @@ class Session:
                 polling = poll_transaction_end(has_ended, hold, user, self.requester.clock)
                 self._background.spawn(polling, "poll the end of a transaction")
 
-        try:
-            self.ended.get_loop().call_soon_threadsafe(start_polling)
-        except RuntimeError:
-            log.debug("a transaction is not polled: the client's event loop has closed")
+        message = "a transaction is not polled: the client's event loop has closed"
+        self._call_soon(start_polling, if_closed=message)
 
     def clean_up(self, hold: ClientHold) -> None:
         """Release the lock of `hold`, or cancel its acquire, in the background. Do nothing if the lock is in use. Idempotent."""
