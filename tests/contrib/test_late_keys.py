@@ -47,7 +47,7 @@ def hf(cluster):
 
 def run_guarded(hf, guard, key, session, work=lambda: None):
     if guard == "once":
-        hf.once(key, transaction=session)(lambda: work())()  # noqa: PLW0108 - a handler without parameters
+        hf.once(key, transaction=session)(work)()
     else:
         with hf.lock(key, transaction=session):
             work()

@@ -162,7 +162,7 @@ class DjangoTransaction:
     @property
     def obstacle(self) -> str | None:
         """A message that explains why Holdfast cannot detect this transaction's commit, or None if it can."""
-        if self.owner.in_atomic_block and getattr(self.owner, "commit_on_exit", True):
+        if _is_in_committing_block(self.owner):
             return None
         return (
             f"autocommit is off on the database {self.owner.alias!r}; turn it on, and use atomic()"
@@ -423,11 +423,18 @@ def _has_lost_transaction(connection: Any) -> bool:
     return bool(is_closed and not connection.autocommit)
 
 
+def _is_in_committing_block(connection: Any) -> bool:
+    """Return whether an `atomic` block is open that commits at its end. One that began with autocommit off does not."""
+    return bool(connection.in_atomic_block and getattr(connection, "commit_on_exit", True))
+
+
 def _has_failed_to_restore_autocommit(connection: Any) -> bool:
-    """Return whether a lost connection has autocommit off against its settings, as after the end of an outermost `atomic` block."""
-    is_in_own_block = connection.in_atomic_block and getattr(connection, "commit_on_exit", True)
+    """Return whether the connection is lost, and has autocommit off although its settings turn it on.
+
+    Django turns autocommit off for an `atomic` block, and cannot turn it on again if the connection is lost by the block's end.
+    """
     return (
-        not is_in_own_block
+        not _is_in_committing_block(connection)
         and _has_lost_transaction(connection)
         and bool(connection.settings_dict["AUTOCOMMIT"])
     )

@@ -91,7 +91,7 @@ class ConnectionWatch:
         self._has_failed = False
         """Whether the session can store nothing more, although it has not left. Later observers wait until it has."""
         self._has_missed_end = False
-        """Whether an observer has come after a connection's COMMIT or ROLLBACK, so that only the session knows the outcome."""
+        """Whether a key was taken after a connection's COMMIT or ROLLBACK. Only the session then knows which it was."""
         self._awaited: list[_Awaited] = []
         self._statements: weakref.WeakKeyDictionary[Connection, StatementWatch] = (
             weakref.WeakKeyDictionary()
@@ -108,15 +108,18 @@ class ConnectionWatch:
         return is_session_over and not any(each.can_commit for each in self._awaited)
 
     def _has_session_left(self) -> bool:
-        outermost = None if self._outermost is None else self._outermost()
+        outermost = self._find_outermost()
         return outermost is None or outermost.session.get_transaction() is not outermost
 
+    def _find_outermost(self) -> SessionTransaction | None:
+        return None if self._outermost is None else self._outermost()
+
     def _has_session_committed(self) -> bool:
-        outermost = None if self._outermost is None else self._outermost()
+        outermost = self._find_outermost()
         return outermost is not None and weakref.ref(outermost) in committed
 
     def _has_unflushed_objects(self) -> bool:
-        outermost = None if self._outermost is None else self._outermost()
+        outermost = self._find_outermost()
         if outermost is None:
             return False
         session = outermost.session

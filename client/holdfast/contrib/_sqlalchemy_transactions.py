@@ -173,7 +173,11 @@ def _note_connection(session: Session, _: SessionTransaction, connection: Connec
 
 
 def _note_commit(session: Session) -> None:
-    """Record a commit, or the release of a savepoint. A `SessionCommit` would miss the event during which it is created."""
+    """Record that a session has committed its transaction, or released a savepoint.
+
+    This listens to every session, because a listener that is added for a key taken in `after_commit` would miss that commit.
+    It runs in unrelated transactions too, so it saves the call of `_add_reference`.
+    """
     if (transaction := session.get_nested_transaction() or session.get_transaction()) is not None:
         committed.add(weakref.ref(transaction, committed.discard))
 

@@ -128,7 +128,7 @@ def run_seed(seed: int) -> Report:
 
 
 def _start_watching_sqlalchemy() -> None:
-    """Do what the first lock with `transaction=` does in a process. Those lines would give that run another schedule."""
+    """Install the SQLAlchemy listeners before the run. Installing them during a process's first run would change its schedule."""
     from sqlalchemy.orm import Session  # slow to import, and few seeds need it
 
     importlib.import_module("holdfast.blocking.transaction_lock")

@@ -10,7 +10,7 @@ These are the exceptions. "What watching guarantees" in docs/reference/framework
 | exception | property |
 | --- | --- |
 | abandoned COMMIT: the caller is cancelled while the database still commits | exclusion |
-| object added too late: a session keeps an object that is added after a failed flush for its next transaction | exclusion |
+| object added too late: one that is added after a failed flush or in `after_commit` joins the next transaction | exclusion |
 | failed commit in Django: on a lost connection, the transaction can count as open until the request ends | release |
 | result on an open connection: a call's keys wait until a connection of the caller begins again or closes | release |
 | cancelled question: a cancellation in a query of Holdfast discards the connection, as in a query of the caller | no interference |
