@@ -22,6 +22,7 @@ COMMITS: Final = {
     "0.4.0": "e8cafdca",
     "0.5.0": "583f07c9",
     "0.6.0": "778f2507",
+    "0.7.0": "220c3d5d",
 }
 SOURCE_ROOTS: Final = ("client", "coordinator", "jepsen_like")
 

@@ -32,8 +32,8 @@ class Release(NamedTuple):
         return f"holdfast_locks-{self.version}-py3-none-any.whl"
 
 
-OLD_COMMIT: Final = "778f2507"
-OLD: Final = Release("0.6.0", 12)
+OLD_COMMIT: Final = "220c3d5d"
+OLD: Final = Release("0.7.0", 12)
 NEW: Final = Release(holdfast.__version__, HIGHEST_LEVEL)
 
 
