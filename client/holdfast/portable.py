@@ -20,6 +20,13 @@ RECORDS_PER_PAGE_MAX: Final = 5_000
 RECORDS_PER_IMPORT_MAX: Final = 500
 """The most records in one import request. The request must also fit `wire.BODY_BYTES_MAX`."""
 
+HIGH_FLOOR_ADVICE: Final = (
+    "an import takes no fence floor above 2^52. Between clusters, use `holdfast backup` and `holdfast restore` instead. For "
+    "other stores, raise the new store's fences first, and copy the records without their floor: see "
+    "docs/operations/moving-records.md, 'A fence floor that is too high'"
+)
+"""The reason and the remedy for a floor above `wire.IMPORTED_FLOOR_MAX`, which both the export and the import give."""
+
 ImportOutcome = Literal[
     "added", "updated", "unchanged", "already_done",
     "held", "other_arguments", "other_result", "other_attempt", "other_idempotency_key",

@@ -31,7 +31,7 @@ from holdfast.errors import (
     Unsuitable,
 )
 from holdfast.keys.key_validation import check_key
-from holdfast.portable import ImportOutcome
+from holdfast.portable import HIGH_FLOOR_ADVICE, ImportOutcome
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.requests import ListPeriodsBody, NodeReportBody, Request, StatusBody
@@ -662,6 +662,8 @@ class ClusterCalls:
     ) -> RecordPage:
         """Export one page of results and in-doubt keys for `import_records`. A running attempt is exported as in doubt.
 
+        The first page logs a warning with the remedy if its floor is above 2^52, which `import_records` refuses.
+
         Args:
             prefix: The prefix of the keys to read.
             limit: The maximum size of the page, up to 5,000.
@@ -677,7 +679,14 @@ class ClusterCalls:
         """
         check_key(prefix)
         request = bodies.ReadRecordsBody(prefix, limit, after)
-        return parse_record_page(await self._send_read_request(request))
+        page = parse_record_page(await self._send_read_request(request))
+        if after is None and page.floor > wire.IMPORTED_FLOOR_MAX:
+            log.warning(
+                "this export cannot be imported as it is: its fence floor is %d, but %s",
+                page.floor,
+                HIGH_FLOOR_ADVICE,
+            )
+        return page
 
     async def import_records(
         self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
@@ -686,7 +695,7 @@ class ClusterCalls:
 
         Args:
             records: At most 500 records, and 60 KiB as JSON.
-            floor: The `floor` of their page. Later fences are above it.
+            floor: The `floor` of their page, at most 2^52. Later fences are above it, even if there are no records.
             operator: The operator's name to record in the history.
             prefix: The prefix that was read, for which the period starts.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast import wire
-from holdfast.portable import RECORDS_PER_PAGE_MAX
+from holdfast.portable import HIGH_FLOOR_ADVICE, RECORDS_PER_PAGE_MAX
 from holdfast.protocol import fields
 from holdfast.protocol.problems import bad_request
 from holdfast.protocol.views import PeriodsView, PeriodView
@@ -44,6 +44,8 @@ def parse_verification_request(body: bodies.SetVerificationBody) -> SetVerificat
 def parse_import_request(body: bodies.ImportRecordsBody) -> ImportRecords:
     """Build a validated `ImportRecords` from a request body."""
     operator = fields.validate_required_label("operator", body.operator, wire.OPERATOR_BYTES_MAX)
+    if wire.IMPORTED_FLOOR_MAX < body.floor <= wire.INTEGER_MAX:
+        raise bad_request("floor", f"is {body.floor}, but {HIGH_FLOOR_ADVICE}")
     fields.validate_range("floor", body.floor, 0, wire.IMPORTED_FLOOR_MAX)
     prefix = fields.validate_prefix(body.prefix)
     operation = ImportRecords(tuple(body.records), body.floor, prefix, operator)

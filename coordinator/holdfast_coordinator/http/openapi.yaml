@@ -661,6 +661,7 @@ paths:
       description: |
         Keys are sorted by their bytes; pass `next` as `after` for the next page. A page may be shorter than `limit`, or empty, without
         being the last. A running attempt appears as the doubt that it would leave. Needs `admin`, and `read` for all keys.
+        An import refuses a `floor` above 2^52; docs/operations/moving-records.md says how to move such a store.
       requestBody: {$ref: "#/components/requestBodies/ReadRecords"}
       responses:
         "200":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import itertools
+import logging
 import signal
 from collections import Counter
 from collections.abc import Iterator
@@ -34,6 +35,7 @@ from holdfast.cli.output import (
     print_warning,
 )
 from holdfast.cli.records import periods
+from holdfast.cli.records.pass_report import NoticeHandler
 from holdfast.cli.records.record_file import (
     FORMAT,
     ExportReader,
@@ -87,7 +89,8 @@ def export_records(file: Path, prefix: str, force: bool, endpoints: str, as_json
     """Write the results and doubts of a store to FILE, or to standard output if FILE is - or omitted.
 
     The store may be in use; a running attempt is exported as a doubt. FILE appears only when it is whole, and only its owner can
-    read it. On a cluster, this needs the rights `admin` and `read` for all keys.
+    read it. On a cluster, this needs the rights `admin` and `read` for all keys. It warns if the fence floor is above 2^52, which
+    an import refuses.
 
     \b
     Exit codes:
@@ -103,6 +106,7 @@ def export_records(file: Path, prefix: str, force: bool, endpoints: str, as_json
         fail(f"{file} is the store itself; choose another name", exit_codes.USAGE)
     try:
         with (
+            _print_client_warnings(),
             _open_pool(endpoints) as pool,
             _create(file, force) as out,
             periods.explain_refusal("export records", "`admin` and `read` for all keys"),
@@ -131,6 +135,17 @@ def export_records(file: Path, prefix: str, force: bool, endpoints: str, as_json
     if not summary["records"]:
         below = f" whose key starts with {prefix!r}; check --prefix and" if prefix else "; check"
         print_warning(f"warning: {source} has no records{below} --endpoints")
+
+
+@contextlib.contextmanager
+def _print_client_warnings() -> Iterator[None]:
+    """Print the client's warnings, such as that of a floor that is too high to import, to standard error as notices."""
+    log, handler = logging.getLogger("holdfast"), NoticeHandler()
+    log.addHandler(handler)
+    try:
+        yield
+    finally:
+        log.removeHandler(handler)
 
 
 def _open_pool(endpoints: str) -> RequestPool:

@@ -20,12 +20,12 @@ import json
 import re
 import zlib
 from collections.abc import Iterable, Iterator
-from typing import IO, TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 from holdfast import wire
-from holdfast.portable import Count, PortableRecord
+from holdfast.portable import HIGH_FLOOR_ADVICE, Count, PortableRecord
 from holdfast.reading import text_encoding
 from holdfast.table.rules.validation import check_portable_record
 
@@ -56,8 +56,6 @@ _FOREIGN_FILES: Final = (
 _EXPORT_AGAIN: Final = "copy or export the file again"
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7e]+")
 
-Floor = Annotated[int, msgspec.Meta(ge=0, le=wire.IMPORTED_FLOOR_MAX)]
-
 
 class InvalidExport(Exception):
     """An export file is malformed, damaged or truncated. The message gives the line number, the problem and the remedy."""
@@ -68,14 +66,14 @@ class Header(msgspec.Struct, frozen=True, tag_field="line", tag="records"):
 
     format: int
     prefix: str
-    floor: Floor
+    floor: Count
     store: str
     exported_at: str
 
 
 class _Check(msgspec.Struct, frozen=True, tag_field="line", tag="check"):
     records: Count
-    floor: Floor
+    floor: Count
     sha256: str
 
 
@@ -161,6 +159,7 @@ class ExportReader:
         if first is None:
             raise InvalidExport("it is empty; check that `holdfast records export` has succeeded")
         self.header = self._parse_header(first)
+        self._require_importable(self.header.floor)
         self._checksum.add(_encode_line(self.header))
 
     def read_blocks(self) -> Iterator[Block]:
@@ -177,6 +176,7 @@ class ExportReader:
                 continue
             count += len(records)
             self._verify(parsed, count, first)
+            self._require_importable(parsed.floor)
             if type(parsed) is _End and next(self._lines, None) is not None:
                 raise self._build_error("text follows the end line; import each export by itself")
             yield Block(records, parsed.floor)
@@ -254,6 +254,10 @@ class ExportReader:
             raise InvalidExport(
                 f"{lines}: the checksum does not match, so a line was edited or damaged; {_EXPORT_AGAIN}"
             )
+
+    def _require_importable(self, floor: int) -> None:
+        if floor > wire.IMPORTED_FLOOR_MAX:
+            raise self._build_error(f"the fence floor is {floor}, but {HIGH_FLOOR_ADVICE}")
 
     def _build_error(self, fault: str) -> InvalidExport:
         return InvalidExport(f"line {self._number:,}: {fault}")
