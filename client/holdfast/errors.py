@@ -62,7 +62,10 @@ def _unpickle_error(
 
 
 class NotAcquired(HoldfastError):
-    """The lock was not granted, and this request never will be. Skip the work, or retry with a longer wait.
+    """The lock was not granted, and this request never will be.
+
+    Deliver the message again, or retry with a longer wait. The holder may have other work, or may fail, so skip the work
+    only if a later run makes up for it, as with a periodic job. `AlreadyDone` alone means that the work is done.
 
     Attributes:
         keys: The requested keys.
@@ -153,7 +156,8 @@ class LockLost(HoldfastError):
     """The lock was lost while its block ran, and another holder may have it now.
 
     An asynchronous block was cancelled, unless only its release revealed the loss; a blocking one kept running. Make no
-    further changes, and rely on fencing for writes in flight.
+    further changes, and rely on fencing for writes in flight. Deliver the message again: its work may be unfinished, and
+    the next holder may have another message.
 
     Attributes:
         keys: The keys that were held.

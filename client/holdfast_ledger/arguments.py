@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import unicodedata
+from collections.abc import Mapping
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, cast, runtime_checkable
 from uuid import UUID
 
 from holdfast.fencing import checked_fence, checked_keys
@@ -33,15 +34,24 @@ def resolve_keys_and_fence(
     key: str | Sequence[str] | FencedGrant, fence: int | None
 ) -> tuple[tuple[str, ...], int]:
     """Return the keys and the fence of a write, given either a grant or both values."""
-    if isinstance(key, FencedGrant):
+    # A mapping that shows its items as attributes looks like a grant, but its `keys` is a method.
+    is_mapping = isinstance(key, Mapping)
+    if isinstance(key, FencedGrant) and not is_mapping:
         if fence is not None:
             raise TypeError(f"fence: a grant has its own fence; remove fence={fence!r}")
-        fence, key = key.fence, key.keys
+        if key.fence is None:
+            raise TypeError(
+                "a fence must be an integer, not None: a lock with several holders has none, so use an exclusive lock. "
+                "For shared keys with different fences, pass one key with fence=grant.fence_for(key)"
+            )
+        return checked_keys(key.keys), checked_fence(key.fence)
+    keys = checked_keys(cast("str | Sequence[str]", key))
     if fence is None:
         raise TypeError(
-            "a fence must be an integer, not None: pass a grant, or a key and its fence; a lock with several holders has none"
+            "a fence must be an integer, not None: pass a grant, or a key and its fence. If the fence is missing because "
+            "the lock was lost, deliver the message again; call `grant_of` once, right after `acquire_lock`, and keep the grant"
         )
-    return checked_keys(key), checked_fence(fence)
+    return keys, checked_fence(fence)
 
 
 def convert_to_lookup_id(field: str, value: object) -> str:

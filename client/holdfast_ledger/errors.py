@@ -1,7 +1,7 @@
 """The errors of the ledger; all except `CommitUnknown` mean that the call changed nothing.
 
 `holdfast.fencing.Stale` belongs to the same family. An exception of the database itself (`sqlalchemy.exc.DBAPIError`: no
-connection, a lock time-out) comes before the commit, so that call changed nothing either.
+connection, a lock time-out) comes before the commit, so that call changed nothing either. After both, deliver the message again.
 """
 
 from __future__ import annotations

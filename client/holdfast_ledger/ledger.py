@@ -137,8 +137,9 @@ class Ledger:
             fence: The fence of `key`. Omit it with a grant.
 
         Raises:
-            Stale: A later holder has raised the floor.
+            Stale: A later holder has raised the floor. Deliver the message again.
             CommitUnknown: The response to the commit was lost. Repeat the call.
+            TypeError: The grant is None, because the lock was lost; deliver the message again. Or an argument has a wrong type.
         """
         keys, floor = resolve_keys_and_fence(key, fence)
         self._write_fenced(keys, floor, lambda _db: None)
@@ -174,11 +175,12 @@ class Ledger:
             The booking.
 
         Raises:
-            Stale: A later holder has raised the floor. This is checked first.
+            Stale: A later holder has raised the floor. Deliver the message again. This is checked first.
             Duplicate: The payment already has a capture with this id, or another capture has this reference.
             CaptureRefused: The customer or currency differs from an earlier capture of the payment.
             CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
-            TypeError, ValueError: An argument is invalid.
+            TypeError: The grant is None, because the lock was lost; deliver the message again. Or an argument has a wrong type.
+            ValueError: An argument has an invalid value.
         """
         keys, fence = resolve_keys_and_fence(key, fence)
         row = Payment(
@@ -227,13 +229,14 @@ class Ledger:
             The booking.
 
         Raises:
-            Stale: A later holder has raised the floor. This is checked first.
+            Stale: A later holder has raised the floor. Deliver the message again. This is checked first.
             Duplicate: The payment already has a refund with this id, or another refund has this reference. This is checked second.
             NotCaptured: The payment has no capture.
             NotYetRefundable: The amount exceeds what is left, but a further capture may follow.
             RefundRefused: The amount exceeds what is left, or the customer or currency differs from the capture.
             CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
-            TypeError, ValueError: An argument is invalid.
+            TypeError: The grant is None, because the lock was lost; deliver the message again. Or an argument has a wrong type.
+            ValueError: An argument has an invalid value.
         """
         keys, fence = resolve_keys_and_fence(key, fence)
         row = Payment(
@@ -275,11 +278,12 @@ class Ledger:
             The capture, with `reversed` set.
 
         Raises:
-            Stale: A later holder has raised the floor. This is checked first.
+            Stale: A later holder has raised the floor. Deliver the message again. This is checked first.
             NotBooked: The payment has no such capture yet.
             Duplicate: The capture is already reversed.
             CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
-            TypeError, ValueError: An argument is invalid.
+            TypeError: The grant is None, because the lock was lost; deliver the message again. Or an argument has a wrong type.
+            ValueError: An argument has an invalid value.
         """
         return self._reverse(key, fence, payment, CAPTURE, capture_id, reference, exist_ok=exist_ok)
 
@@ -310,11 +314,12 @@ class Ledger:
             The refund, with `reversed` set.
 
         Raises:
-            Stale: A later holder has raised the floor. This is checked first.
+            Stale: A later holder has raised the floor. Deliver the message again. This is checked first.
             NotBooked: The payment has no such refund yet.
             Duplicate: The refund is already reversed.
             CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
-            TypeError, ValueError: An argument is invalid.
+            TypeError: The grant is None, because the lock was lost; deliver the message again. Or an argument has a wrong type.
+            ValueError: An argument has an invalid value.
         """
         return self._reverse(key, fence, payment, REFUND, refund_id, reference, exist_ok=exist_ok)
 

@@ -49,7 +49,7 @@ def main(endpoints: str) -> None:
             print("late worker:  captured 19.99 EUR")
         try:
             capture(early["fence"])
-        except Stale as refusal:
+        except Stale as refusal:  # a queue worker now delivers its message again
             print(f"early worker: wakes up, writes, and is refused: {refusal}")
         else:
             raise SystemExit("the stale write was accepted: this must not happen")

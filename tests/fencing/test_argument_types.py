@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import enum
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
+
+import pytest
+from django.utils.text import format_lazy
 
 if TYPE_CHECKING:
     from conftest import Guard
 
 Fence = enum.Enum("Fence", {"LATEST": 9}, type=int)
+HTTP_GRANT = {"token": 1, "fence": 1, "keys": ["k"], "mode": "exclusive", "session": "s"}
 
 
 def test_highest_finds_only_the_key_that_is_the_text_of_its_argument(guard: Guard) -> None:
@@ -24,3 +29,36 @@ def test_fence_that_is_an_enum_member_is_stored_as_its_number(guard: Guard) -> N
     fence: Any = Fence.LATEST
     guard.raise_floor("k", fence)
     assert guard.highest("k") == 9
+
+
+def test_none_of_a_lost_lock_raises_type_error_that_names_the_loss(guard: Guard) -> None:
+    cases: list[tuple[Any, Any]] = [("k", None), (None, 5), (None, None)]
+    for keys, fence in cases:
+        with pytest.raises(TypeError, match=r"lock was lost.*deliver the message again") as caught:
+            guard.raise_floor(keys, fence)
+        assert "several holders" not in str(caught.value)
+    assert guard.highest("k") is None
+
+
+def test_iterable_of_other_strings_than_lock_keys_raises_type_error(guard: Guard) -> None:
+    cases: list[tuple[Any, str]] = [
+        (HTTP_GRANT, r'pass grant\["keys"\]'),
+        (MappingProxyType({"fence": 1}), r'pass grant\["keys"\]'),
+        (HTTP_GRANT.keys(), r'pass grant\["keys"\]'),
+        (list(HTTP_GRANT), r'pass grant\["keys"\]'),
+        ({"k": 1}, r"pass list\(mapping\)"),
+        (format_lazy("{}", "key"), r"pass str\(key\)"),
+        (HTTP_GRANT.keys, "pass the `keys` of the grant"),
+    ]
+    for keys, remedy in cases:
+        with pytest.raises(TypeError, match=remedy):
+            guard.raise_floor(keys, 1)
+    assert {guard.highest(each) for each in ("k", *HTTP_GRANT)} == {None}
+
+
+def test_any_other_iterable_of_lock_keys_raises_their_floors(guard: Guard) -> None:
+    keys = ["token", "fence"]
+    forms: list[Any] = [keys, tuple(keys), set(keys), iter(keys), dict.fromkeys(keys).keys()]
+    for fence, form in enumerate(forms, start=1):
+        guard.raise_floor(form, fence)
+        assert [guard.highest(each) for each in keys] == [fence, fence]

@@ -160,8 +160,21 @@ def test_invalid_fence_value_is_rejected(connection: Connection, said: str) -> N
     assert caught.value.diag.sqlstate == postgres.NO_FENCE
 
 
+def test_stale_write_gets_the_hint_to_deliver_the_message_again(connection: Connection) -> None:
+    def write(fence: int) -> None:
+        with connection.transaction():
+            postgres.present(connection, fence)
+            connection.execute(INSERT)
+
+    write(34)
+    with pytest.raises(psycopg.DatabaseError) as caught:
+        write(33)
+    assert caught.value.diag.sqlstate == postgres.STALE
+    assert "deliver the message again" in str(caught.value.diag.message_hint)
+
+
 def test_presenting_none_as_fence_raises_type_error(connection: Connection) -> None:
-    with pytest.raises(TypeError, match="a lock with several holders has none"):
+    with pytest.raises(TypeError, match=r"the lock was lost.*semaphore"):
         postgres.present(connection, None)  # type: ignore[arg-type]
 
 

@@ -23,8 +23,9 @@ from __future__ import annotations
 
 import threading
 import unicodedata
+from collections.abc import Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
 from holdfast.errors import HoldfastError
@@ -48,12 +49,32 @@ __all__ = [
 REFUSED_TOTAL: Final = "holdfast_fence_refused_total"
 """The name of the metric that counts writes refused as stale; increment it from a guard's `on_refused`."""
 
+# The note names no number: the error knows the floor of one key, and another key may have a higher one.
+_STALE_NOTE: Final = (
+    "Stop this attempt, and deliver the message again: a later holder of the lock may have had another message.\n"
+    "Only if new grants are refused too, the locks have moved to another store, or their data was lost. Then find N, the "
+    "highest floor of all keys, with `SELECT max(fence) FROM fences`. Add `fence_floor=N` to the address of a SQL, Redis or "
+    'memory store; on a cluster, call `hf.import_records([], floor=N, operator="NAME")` once. See docs/guide/fencing.md, '
+    "'Another store under the same resource'."
+)
+
+_LOST_LOCK_ADVICE: Final = (
+    "`grant_of` returns None if the lock was lost, or never acquired by this caller. Stop this attempt, and deliver the "
+    "message again. Call `grant_of` once, right after `acquire_lock`, and keep the grant"
+)
+
+_HTTP_GRANT_FIELDS: Final = frozenset({"token", "fence", "keys", "mode", "session"})
+"""Fields that every grant of the HTTP API has. A collection with all of them comes from iterating over such a grant."""
+
 
 class Stale(HoldfastError):
     """A write was refused, without effect, because the resource has seen a higher fence for its key.
 
-    Stop working on this message and do not retry the write under any fence: the later holder does the work. If there cannot
-    have been a later holder, the locks were moved to a new store; the note attached to the error explains the remedy.
+    Stop this attempt, and deliver the message again. Do not acknowledge the message: the later holder may have had another
+    one, such as another payment of the same customer. Do not repeat only the write with a newer fence either, because what
+    this attempt has read may have changed. The next delivery takes the lock again, and starts from the beginning.
+
+    If new grants are refused too, the locks have moved to another store; the note attached to the error has the remedy.
 
     Attributes:
         key: The lock key.
@@ -68,16 +89,7 @@ class Stale(HoldfastError):
         self.key = key
         self.fence = fence
         self.highest = highest
-        from holdfast.table.limits.definitions import (
-            INCARNATION_BITS,  # lazy: imports the whole lock table
-        )
-
-        self.add_note(
-            "If there was no later holder, the locks have moved to another store, or their data was lost: see "
-            "docs/guide/fencing.md, 'Another store under the same resource'. To continue above this fence, append "
-            f"?fence_floor={highest} to the address of a SQL, Redis or memory store, or set `incarnation: "
-            f"{(highest >> INCARNATION_BITS) + 1}` in cluster.yml."
-        )
+        self.add_note(_STALE_NOTE)
 
     def __reduce__(self) -> tuple[type[Stale], tuple[str, int, int]]:
         """Pickle all three arguments, so that the error can cross a process pool."""
@@ -94,14 +106,17 @@ def checked_fence(fence: int) -> int:
         The fence as a plain `int`.
 
     Raises:
-        TypeError: The fence is not an integer. A lock with several holders has the fence None, because comparing with the
-            highest fence cannot tell its holders apart.
+        TypeError: The fence is not an integer. None means that the lock was lost, so deliver the message again; or that the
+            grant is of a semaphore, whose holders a comparison with the highest fence cannot tell apart.
         ValueError: The fence is outside 1 to 2**53 - 1.
     """
-    if isinstance(fence, bool) or not isinstance(fence, int):
+    given: object = fence
+    if given is None:
         raise TypeError(
-            f"a fence must be an integer, not {fence!r}; a lock with several holders has none"
+            f"a fence must be an integer, not None: {_LOST_LOCK_ADVICE}. (The fence of a semaphore is always None.)"
         )
+    if isinstance(fence, bool) or not isinstance(fence, int):
+        raise TypeError(f"a fence must be an integer, not {fence!r}; pass the `fence` of the grant")
     if not 1 <= fence <= wire.INTEGER_MAX:
         raise ValueError(f"a fence must be between 1 and {wire.INTEGER_MAX}, not {fence}")
     return int(fence)  # PyMySQL would send the name of an enum's member
@@ -111,16 +126,16 @@ def checked_keys(keys: str | Sequence[str]) -> tuple[str, ...]:
     """Validate, deduplicate and sort lock keys.
 
     Args:
-        keys: One key or several.
+        keys: One key, or several in a list, a set or another iterable that is not a mapping.
 
     Returns:
         The distinct keys in byte order. All writers lock in this order, so overlapping keys cannot deadlock.
 
     Raises:
-        TypeError: A key is not a string.
+        TypeError: A key is not a string, or `keys` is None, a mapping, or the field names of an HTTP grant.
         ValueError: There are no keys or too many, or a key is not 1 to 512 bytes of UTF-8 without control characters.
     """
-    listed = [keys] if isinstance(keys, str) else list(keys)
+    listed = [keys] if isinstance(keys, str) else _list_keys(keys)
     if not 1 <= len(listed) <= wire.KEYS_PER_ACQUIRE_MAX:
         raise ValueError(f"1 to {wire.KEYS_PER_ACQUIRE_MAX} keys are needed, not {len(listed)}")
     for key in listed:
@@ -134,7 +149,36 @@ def checked_keys(keys: str | Sequence[str]) -> tuple[str, ...]:
             raise ValueError(f"a key must have 1 to {wire.KEY_BYTES_MAX} bytes, not {length}")
         if any(unicodedata.category(character) == "Cc" for character in key):
             raise ValueError("a key must not contain control characters")
-    return tuple(sorted(set(listed), key=str.encode))
+    distinct = set(listed)
+    if distinct >= _HTTP_GRANT_FIELDS:
+        raise TypeError(
+            'these are the field names of an HTTP grant, not lock keys; pass grant["keys"] with grant["fence"]'
+        )
+    return tuple(sorted(distinct, key=str.encode))
+
+
+def _list_keys(keys: Any) -> list[Any]:
+    """List the items of `keys`, or raise `TypeError` if iterating over it does not give lock keys.
+
+    A guard accepts any fence for a key that it has never seen, so the wrong strings would let a stale write pass.
+    """
+    kind = type(keys).__name__
+    if keys is None:
+        raise TypeError(f"there is no lock to write under, only None: {_LOST_LOCK_ADVICE}")
+    if isinstance(keys, Mapping):
+        raise TypeError(
+            f"lock keys are needed, not a mapping ({kind}), whose field names would be fenced instead. For an HTTP grant, "
+            'pass grant["keys"] with grant["fence"]. If the keys of the mapping are the lock keys, pass list(mapping)'
+        )
+    if hasattr(keys, "encode"):  # such as Django's lazy text, which would give its characters
+        raise TypeError(f"a key must be a string, not a {kind}; pass str(key)")
+    try:
+        items = iter(keys)
+    except TypeError:
+        raise TypeError(
+            f"a lock key or a list of lock keys is needed, not a {kind}; pass the `keys` of the grant"
+        ) from None
+    return list(items)
 
 
 @contextmanager
@@ -178,7 +222,8 @@ class MemoryGuard:
             fence: The fence of the grant.
 
         Raises:
-            Stale: A key has a higher floor. No floor was changed.
+            Stale: A key has a higher floor. No floor was changed. Deliver the message again.
+            TypeError: The keys or the fence are None, as after a lost lock; deliver the message again. Or `keys` is a mapping.
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)

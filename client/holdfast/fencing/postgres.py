@@ -142,8 +142,8 @@ def present(connection: Connection, fence: int) -> None:
         fence: The fence of the grant.
 
     Raises:
-        TypeError: The connection is asynchronous, or the fence is None. A lock with several holders has no fence, so its
-            rows cannot use the trigger.
+        TypeError: The fence is None, as after a lost lock; deliver the message again. A semaphore never has a fence, so its
+            rows cannot use the trigger. Or the connection is asynchronous.
     """
     fence = checked_fence(fence)
     refuse_async(connection)
@@ -182,7 +182,8 @@ BEGIN
   IF said IS NULL THEN
     RAISE EXCEPTION USING ERRCODE = '{NO_FENCE}',
       MESSAGE = 'this table is fenced, and the transaction has not set its fence',
-      HINT = 'SET LOCAL {SETTING} = ''...'' with the fence of the grant. A lock with several holders has none.';
+      HINT = 'SET LOCAL {SETTING} = ''...'' with the fence of the grant. A semaphore has no fence. '
+        || 'If the lock was lost, deliver the message again.';
   END IF;
   IF said !~ '^[1-9][0-9]{{0,15}}$' OR said::bigint > {wire.INTEGER_MAX} THEN
     RAISE EXCEPTION USING ERRCODE = '{NO_FENCE}',
@@ -203,7 +204,8 @@ BEGIN
   IF NOT FOUND THEN
     SELECT floors.fence INTO highest FROM {floors} AS floors WHERE floors.key = wanted;
     RAISE EXCEPTION USING ERRCODE = '{STALE}', COLUMN = wanted, DETAIL = presented || '<' || highest,
-      MESSAGE = 'stale: presented fence ' || presented || ', but fence ' || highest || ' has already been seen';
+      MESSAGE = 'stale: presented fence ' || presented || ', but fence ' || highest || ' has already been seen',
+      HINT = 'Stop this attempt, and deliver the message again.';
   END IF;
 END
 $holdfast$;"""  # noqa: S608 - identifiers are quoted, and everything else is ours
