@@ -614,6 +614,7 @@ class AsyncClient(ClusterCalls, RefusesAwait):
 
         Returns:
             True if the lock was acquired. False if it was unavailable, or the calling task or thread already holds it.
+            False does not mean that the work is done: the holder may have other work, so deliver the message again.
 
         Raises:
             UnknownOutcome: The lock may have been granted. The request is withdrawn in the background.
@@ -649,13 +650,16 @@ class AsyncClient(ClusterCalls, RefusesAwait):
     def grant_of(self, key: str) -> AsyncGrant | None:
         """Look up the caller's grant from `acquire_lock`, for example to read its fence.
 
-        Pass the grant itself to other tasks or threads, where the same key may refer to a different grant.
+        Call it once, right after `acquire_lock`, and keep the grant: after a loss this method returns None, while a kept
+        grant still has its fence. Pass the grant itself to other tasks or threads, where the same key may refer to a
+        different grant.
 
         Args:
             key: The locked key.
 
         Returns:
-            The grant, or None if the caller does not hold the lock.
+            The grant, or None if the caller never acquired the lock, has released it, or has lost it. After a loss, stop
+            this attempt, and deliver the message again.
         """
         hold = self._current_core().holds.find_own_hold(key, self._task_holder())
         return cast("AsyncGrant | None", hold and hold.grant)

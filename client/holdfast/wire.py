@@ -208,7 +208,7 @@ class Code(StrEnum):
     NOT_FOUND = "not_found"  # 404: no such path
     NO_SUCH_SESSION = "no_such_session"  # 404: open a session
     METHOD_NOT_ALLOWED = "method_not_allowed"  # 405
-    HELD = "held"  # 409: the lock has another holder; skip the work or wait
+    HELD = "held"  # 409: the lock has another holder; wait, or try again later
     WAIT_TIMEOUT = "wait_timeout"  # 409: retry under a new request id
     NOT_HELD = "not_held"  # 409: the hold has ended; `ended` says how
     DEADLOCK = "deadlock"  # 409: `cycle` shows the wait cycle; release a lock first

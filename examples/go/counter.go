@@ -8,7 +8,8 @@ import (
 	"syscall"
 )
 
-// ErrStale means that the counter has seen a later holder of the lock.
+// ErrStale means that the counter has seen a later holder of the lock. That holder did its own work, not this
+// attempt's, so stop this attempt and take the lock again. With a queue, deliver the message again.
 var ErrStale = errors.New("the fence is stale")
 
 // updateCounter changes the number in a file, unless the file has seen a higher fence. The file stands for a database row:

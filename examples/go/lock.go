@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// ErrLost means that another worker may have the lock, so the work must stop.
+// ErrLost means that another worker may have the lock, so this attempt must stop. With a queue, deliver the message again.
 var ErrLost = errors.New("the lock is lost")
 
 // Lock is one hold of an exclusive lock.

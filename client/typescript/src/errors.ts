@@ -50,7 +50,7 @@ export class Unreachable extends HoldfastError {}
 /** The request may or may not have taken effect. A `once` handler is safe to call again. */
 export class UnknownOutcome extends HoldfastError {}
 
-/** Another worker may hold the lock by now. Stop the work. */
+/** Another worker may hold the lock by now, for other work. Stop this attempt, and deliver the message again. */
 export class LockLost extends HoldfastError {}
 
 /** The cluster has taken the place of another one and lacks its records. Nothing has run; leave the message for redelivery. */

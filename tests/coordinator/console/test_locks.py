@@ -87,6 +87,7 @@ async def test_write_rejected_for_a_stale_fencing_token_is_shown_on_overview_and
         ".notice", has_text="A late write of payments worker 5 on eu-1 was refused"
     )
     await expect(refusal).to_contain_text(f"fence {fence}, after fence {highest}")
+    await expect(refusal).to_contain_text("its message must be delivered again")
     row = page.get_by_role("row", name="payments worker 5")
     await expect(row).to_contain_text("late write refused")
 

@@ -72,7 +72,7 @@ function lateWriteNotice(late, holds) {
   return notice(
     "good",
     p(strong(`A late write${writer?.owner ? ` of ${writer.owner}` : ""} was refused at ${formatTime(last.wall_ms)}. `), `It came with fence ${last.fence}, after fence ${last.highest} had been seen.`),
-    p("It changed nothing, and nothing has to be done: its worker had lost the lock without noticing."),
+    p("It changed nothing: its worker had lost the lock without noticing. That worker's work is unfinished, so its message must be delivered again."),
   );
 }
 

@@ -42,7 +42,7 @@ function sort(by, page) {
   page.refreshAll();
 }
 
-// Show rejected late writes: harmless, but a sign that workers stall for longer than their leases.
+// Show rejected late writes, which are a sign that workers stall for longer than their leases.
 function lateWriteNotice(late) {
   if (late.length === 0) return null;
   const [last] = late;
