@@ -46,7 +46,8 @@ def test_iterable_of_other_strings_than_lock_keys_raises_type_error(guard: Guard
         (MappingProxyType({"fence": 1}), r'pass grant\["keys"\]'),
         (HTTP_GRANT.keys(), r'pass grant\["keys"\]'),
         (list(HTTP_GRANT), r'pass grant\["keys"\]'),
-        ({"k": 1}, r"pass list\(mapping\)"),
+        ({"key": "k"}, r"pass list\(mapping\)"),
+        ({"token": 1, "owner": "a holder"}, r"pass list\(mapping\)"),
         (format_lazy("{}", "key"), r"pass str\(key\)"),
         (HTTP_GRANT.keys, "pass the `keys` of the grant"),
     ]
@@ -54,6 +55,12 @@ def test_iterable_of_other_strings_than_lock_keys_raises_type_error(guard: Guard
         with pytest.raises(TypeError, match=remedy):
             guard.raise_floor(keys, 1)
     assert {guard.highest(each) for each in ("k", *HTTP_GRANT)} == {None}
+
+
+def test_mapping_from_lock_keys_raises_their_floors(guard: Guard) -> None:
+    fences: Any = {"orders/1": 3, "orders/2": 3}
+    guard.raise_floor(fences, 3)
+    assert [guard.highest(each) for each in fences] == [3, 3]
 
 
 def test_any_other_iterable_of_lock_keys_raises_their_floors(guard: Guard) -> None:

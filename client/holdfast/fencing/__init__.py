@@ -65,6 +65,8 @@ _LOST_LOCK_ADVICE: Final = (
 
 _HTTP_GRANT_FIELDS: Final = frozenset({"token", "fence", "keys", "mode", "session"})
 """Fields that every grant of the HTTP API has. A collection with all of them comes from iterating over such a grant."""
+_LOCK_FIELDS: Final = frozenset({"token", "fence", "key", "keys"})
+"""A mapping with one of these fields is a grant, a holder, or a part of one. Another mapping counts as a collection of keys."""
 
 
 class Stale(HoldfastError):
@@ -126,13 +128,13 @@ def checked_keys(keys: str | Sequence[str]) -> tuple[str, ...]:
     """Validate, deduplicate and sort lock keys.
 
     Args:
-        keys: One key, or several in a list, a set or another iterable that is not a mapping.
+        keys: One key, or several in a list, a set or another iterable.
 
     Returns:
         The distinct keys in byte order. All writers lock in this order, so overlapping keys cannot deadlock.
 
     Raises:
-        TypeError: A key is not a string, or `keys` is None, a mapping, or the field names of an HTTP grant.
+        TypeError: A key is not a string, or `keys` is None, the dict of an HTTP grant, or its field names.
         ValueError: There are no keys or too many, or a key is not 1 to 512 bytes of UTF-8 without control characters.
     """
     listed = [keys] if isinstance(keys, str) else _list_keys(keys)
@@ -165,9 +167,9 @@ def _list_keys(keys: Any) -> list[Any]:
     kind = type(keys).__name__
     if keys is None:
         raise TypeError(f"there is no lock to write under, only None: {_LOST_LOCK_ADVICE}")
-    if isinstance(keys, Mapping):
+    if isinstance(keys, Mapping) and not _LOCK_FIELDS.isdisjoint(keys):
         raise TypeError(
-            f"lock keys are needed, not a mapping ({kind}), whose field names would be fenced instead. For an HTTP grant, "
+            f"lock keys are needed, not a {kind} that describes a lock, whose field names would be fenced. For an HTTP grant, "
             'pass grant["keys"] with grant["fence"]. If the keys of the mapping are the lock keys, pass list(mapping)'
         )
     if hasattr(keys, "encode"):  # such as Django's lazy text, which would give its characters
@@ -223,7 +225,7 @@ class MemoryGuard:
 
         Raises:
             Stale: A key has a higher floor. No floor was changed. Deliver the message again.
-            TypeError: The keys or the fence are None, as after a lost lock; deliver the message again. Or `keys` is a mapping.
+            TypeError: The keys or the fence are None, as after a lost lock; deliver the message again. Or `keys` is an HTTP grant.
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)

@@ -138,7 +138,7 @@ class DbapiGuard:
 
         Raises:
             Stale: A key has a higher floor. No floor was changed. Deliver the message again.
-            TypeError: The keys or the fence are None, as after a lost lock; deliver the message again. Or `keys` is a mapping,
+            TypeError: The keys or the fence are None, as after a lost lock; deliver the message again. Or `keys` is an HTTP grant,
                 or the connection is asynchronous.
             RuntimeError: The connection is in autocommit mode.
             Unsuitable: SQLite is older than 3.35, or the MySQL table is not InnoDB or cannot store the key or the fence exactly.

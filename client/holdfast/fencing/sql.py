@@ -135,7 +135,7 @@ class SqlGuard:
 
         Raises:
             Stale: A key has a higher floor. No floor was changed. Deliver the message again.
-            TypeError: The keys or the fence are None, as after a lost lock; deliver the message again. Or `keys` is a mapping,
+            TypeError: The keys or the fence are None, as after a lost lock; deliver the message again. Or `keys` is an HTTP grant,
                 or the connection is asynchronous.
             NotImplementedError: The database is not one of `DIALECTS`.
             RuntimeError: The connection is in autocommit mode.
