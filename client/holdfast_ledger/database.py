@@ -76,6 +76,10 @@ HAS_TIMES_OPTION: Final = "holdfast_has_times"
 """The name of the execution option that tells a transaction whether the tables have the columns for times."""
 
 OWN_LOCK_REMEDY: Final = "call the ledger before that transaction begins, or after its commit"
+_LOCK_TIMEOUT_ADVICE: Final = (
+    "another transaction has kept a lock for too long, perhaps that of a stalled worker. This call changed nothing, so deliver "
+    f"the message again. If the transaction is the caller's own, as after a fence guard, {OWN_LOCK_REMEDY}"
+)
 
 Result = TypeVar("Result")
 
@@ -211,9 +215,7 @@ class Database:
                             "the address takes schema=, max_connections= and libpq's parameters"
                         )
                     elif is_lock_timeout(error):
-                        error.add_detail(
-                            f"if the caller's own transaction has the lock, as after a fence guard: {OWN_LOCK_REMEDY}"
-                        )
+                        error.add_detail(_LOCK_TIMEOUT_ADVICE)
                     raise
                 if (
                     disconnects == ATTEMPTS_MAX

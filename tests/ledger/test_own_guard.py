@@ -158,7 +158,7 @@ def test_lock_timeout_names_the_guard_as_a_possible_cause_if_the_guard_ran_in_an
     with (
         Ledger(target, lock_wait_ms=10) as ledger,
         guard_session(engine, "k"),
-        pytest.raises(OperationalError, match="fence guard"),
+        pytest.raises(OperationalError, match=r"stalled worker.*message again.*fence guard"),
     ):
         contextvars.Context().run(ledger.capture, "k", **ORDER)
 
