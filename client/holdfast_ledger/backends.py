@@ -36,20 +36,13 @@ from holdfast_ledger.triggers import LOCK_CLASS
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from sqlalchemy import Column, Connection, Dialect, Engine, Select, Table
+    from sqlalchemy import Column, Connection, Dialect, Engine, Select, Table, TextClause
     from sqlalchemy.engine import ExceptionContext
 
     from holdfast.stores.sql.schema.namespaces import Placement
 
 POOL_SIZE: Final = 4
 """Size of the connection pool; SQLite has a single writer, and a worker needs one or two connections to a server."""
-
-_APPLY_SETTINGS: Final = text(
-    "SELECT set_config('lock_timeout', :wait, true), "
-    "set_config('DateStyle', 'ISO', true), "  # psycopg reads times in no other style
-    "set_config('idle_in_transaction_session_timeout', :wait, true), "
-    + poolers.build_synchronous_commit(is_local=True)
-)
 
 
 class Timeouts(NamedTuple):
@@ -157,9 +150,6 @@ class PostgresBackend(Backend):
         arguments = default_libpq_parameters(
             url, connect_seconds=timeouts.connect_seconds, silence_ms=timeouts.tcp_ms
         )
-        if url.get_driver_name() == "psycopg" and "prepare_threshold" not in url.query:
-            # Prepared statements belong to a session, and a pooler in front may give the next transaction another one.
-            arguments["prepare_threshold"] = None
         # Under gevent, the driver waits on the caller's thread, like the application's own queries. If it yielded instead, one
         # of those could wait in C for a row that the ledger has locked, and the ledger's greenlet could not commit.
         enforcer = deadlines.DeadlineEnforcer(timeouts.response_seconds)
@@ -171,10 +161,11 @@ class PostgresBackend(Backend):
         else:
             connect_to_address(self.engine, enforcer.call_driver)
 
+        settings = _build_postgres_settings(timeouts.lock_wait_ms)
+
         @event.listens_for(self.engine, "begin")
         def on_begin(connection: Connection) -> None:
-            # Per transaction, because a pooler may share the session.
-            connection.execute(_APPLY_SETTINGS, {"wait": f"{timeouts.lock_wait_ms}ms"})
+            connection.execute(settings)  # per transaction, because a pooler may share the session
 
     def prepare(self, connection: Connection) -> Table:
         """Choose the schema, create or migrate the tables in it, and return the fence table."""
@@ -292,6 +283,18 @@ def _build_pool_options(limit: int | None) -> dict[str, Any]:
     if limit is None:
         return {"pool_size": POOL_SIZE}
     return {"pool_size": limit, "max_overflow": 0}
+
+
+def _build_postgres_settings(lock_wait_ms: int) -> TextClause:
+    """Build the statement that applies the ledger's settings to a PostgreSQL transaction."""
+    settings = (
+        f"set_config('lock_timeout', '{lock_wait_ms}ms', true)",
+        f"set_config('idle_in_transaction_session_timeout', '{lock_wait_ms}ms', true)",
+        poolers.build_delivery_timeout(lock_wait_ms, is_local=True),
+        "set_config('DateStyle', 'ISO', true)",  # psycopg reads times in no other style
+        poolers.build_synchronous_commit(is_local=True),
+    )
+    return text(f"SELECT {', '.join(settings)}")
 
 
 def _watch_pg8000(

@@ -10,11 +10,13 @@ from contextlib import contextmanager
 
 import psycopg
 import pytest
+import sqlalchemy as sa
 
 import holdfast
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.runtime import threads
 from holdfast.stores import direct_calls
-from holdfast.stores.sql.connections import deadlines
+from holdfast.stores.sql.connections import deadlines, pipeline
 from holdfast.stores.sql.dialect import fast_conditions
 from holdfast.stores.sql.postgresql import poolers
 from holdfast.stores.sql.postgresql.pipeline import LibpqPipeline
@@ -232,12 +234,32 @@ def test_late_response_grants_once_and_costs_no_connection(postgres_url, monkeyp
         assert get_database(hf)._kept.lost == 0
 
 
+@pytest.mark.parametrize(("state", "outcome"), [("40003", NoResponse), ("23505", NotSent)])
+def test_failed_implicit_commit_is_unknown_unless_its_error_means_a_rollback(
+    postgres_url, state, outcome
+):
+    def write(connection):
+        pipeline.send_commit(connection)
+        with pytest.raises(outcome):
+            pipeline.get_pipeline(connection).run_unattended(30, connection, [insert], {})
+
+    insert = sa.text("INSERT INTO notes DEFAULT VALUES")
+    with connect(postgres_url) as hf, connect_admin(postgres_url) as admin:
+        admin.execute(
+            "CREATE TABLE notes (); CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS"
+            f" $$ BEGIN RAISE SQLSTATE '{state}'; END $$;"
+            " CREATE CONSTRAINT TRIGGER fail AFTER INSERT ON notes INITIALLY DEFERRED"
+            " FOR EACH ROW EXECUTE FUNCTION fail()"
+        )
+        get_database(hf).transact(write)
+
+
 def test_token_of_the_calling_thread_is_kept_as_a_witness(postgres_url, own_batches):
     def cycle_on_this_thread():
         own_batches.clear()
         fence = cycle(hf)
         assert [each.token for each in get_database(hf)._losses._witnesses.read()] == [fence]
-        return len(own_batches) == 2 and all(own_batches)
+        return len(own_batches) == 2 and None not in own_batches
 
     with connect(postgres_url) as hf:
         block_until(cycle_on_this_thread)

@@ -6,6 +6,8 @@ import select
 
 import pytest
 import sqlalchemy as sa
+from hypothesis import given
+from hypothesis import strategies as st
 from sqlalchemy.exc import IntegrityError, OperationalError
 
 import holdfast
@@ -58,6 +60,46 @@ def test_queued_writes_precede_other_statements_and_keep_awkward_values(engine):
         assert list(pipeline.send(connection, SELECT, {"ids": (2**62, 2, 1)})) == notes
         send_note(connection, 3)
     assert read_ids(engine) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("threshold", [5, None], ids=["prepared", "unprepared"])
+@pytest.mark.parametrize("conforming", ["on", "off"])
+def test_values_stay_values_although_they_are_sent_as_literals(postgres_url, threshold, conforming):
+    options = f"-c standard_conforming_strings={conforming}"
+    made = sa.create_engine(
+        postgres_url, connect_args={"prepare_threshold": threshold, "options": options}
+    )
+    pipeline.enable_pipelines(made, DeadlineEnforcer(5), LibpqPipeline)
+    NOTES.create(made)
+    pieces = st.sampled_from(
+        ["'", '"', "\\", "$1", "$$", "%b", ";", "--", "/*", "\n", "E", "é", "😀"]
+    )
+
+    @given(
+        st.integers(-(2**63), 2**63 - 1),
+        st.none() | st.lists(pieces).map("".join),
+        st.none() | st.binary(),
+    )
+    def write_and_read(number, text, data):
+        with made.connect() as connection:
+            send_note(connection, number, text, data)
+            rows = pipeline.send(connection, SELECT, {"ids": [number]})
+            assert list(rows) == [(number, text, data)]
+
+    try:
+        write_and_read()
+    finally:
+        made.dispose()
+
+
+@pytest.mark.parametrize("threshold", [5, None], ids=["prepared", "unprepared"])
+@pytest.mark.parametrize("schema", ["a$1", "$1", "it's $2", 'a"$1', "a\\$1", "%b é$1"])
+def test_name_of_a_schema_is_never_taken_for_a_parameter(postgres_url, schema, threshold):
+    made = sa.create_engine(postgres_url, connect_args={"prepare_threshold": threshold})
+    with holdfast.connect_sync(made.execution_options(schema_translate_map={None: schema})) as hf:
+        for keys in ("k", "k", ["k", "other"]):
+            with hf.lock(keys) as grant:
+                assert [each.token for each in hf.read_lock("k").holders] == [grant.token]
 
 
 def test_failed_write_raises_and_skips_the_commit_and_leaves_the_connection_usable(engine):

@@ -584,11 +584,29 @@ def test_connections_like_an_engines_get_tcp_timeouts_and_prepare_nothing_behind
         driver = connection.connection.driver_connection
         with socket.socket(fileno=os.dup(driver.fileno())) as line:
             timeout_ms = line.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
-        return timeout_ms, driver.prepare_threshold
+        count = "SELECT count(*) FROM pg_prepared_statements"
+        return timeout_ms, max(connection.exec_driver_sql(count).scalar() for _ in range(10))
 
     for arguments, timeout_ms in (({}, TCP_TIMEOUT_MS), ({"tcp_user_timeout": 1234}, 1234)):
         with Ledger(create_engine(pooled, connect_args=arguments)) as ledger:
-            assert ledger._database.write_txn(read_options) == (timeout_ms, None)
+            assert ledger._database.write_txn(read_options) == (timeout_ms, 0)
+
+
+def test_cursor_class_of_an_engine_still_sees_the_ledgers_queries_without_their_values(
+    postgres_url,
+):
+    queries = []
+
+    class TracingCursor(psycopg.Cursor):
+        def execute(self, query, *arguments, **named):
+            queries.append(query)
+            return super().execute(query, *arguments, **named)
+
+    engine = create_engine(postgres_url, connect_args={"cursor_factory": TracingCursor})
+    with Ledger(engine) as ledger:
+        ledger.capture("k", fence=1, payment="p", customer="secret", amount=5, currency="EUR")
+    assert any("entries" in each and "INSERT" in each for each in queries)
+    assert not any("secret" in each for each in queries)
 
 
 async def test_async_engine_lends_its_arguments_hooks_and_schema(postgres_url, new_role):

@@ -1,8 +1,9 @@
-"""Tests of prepared statements behind poolers that track them, that do not, and that stop doing so."""
+"""Tests of prepared statements on PostgreSQL: directly, and behind poolers whose server connections may lack them."""
 
 from __future__ import annotations
 
 import contextlib
+import re
 
 import psycopg
 import pytest
@@ -11,7 +12,6 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import holdfast
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.postgresql import preparing
@@ -66,6 +66,19 @@ def list_prepared(url):
     return query(url, "SELECT statement FROM pg_prepared_statements")
 
 
+def is_prepared(url, text):
+    return any(each.endswith(f" AS {text}") for each in list_prepared(url))
+
+
+def count_misses(server):
+    return len(re.findall(r"ERROR: +prepared statement", (server.directory / "log").read_text()))
+
+
+def read_until_trusted(database, statement):
+    for _ in range(preparing.POOLED_PREPARATIONS):
+        read(database, statement)
+
+
 def read(database, statement):
     return database.transact(lambda it: [each[0] for each in pipeline.send(it, statement, {})])
 
@@ -91,7 +104,7 @@ def test_locks_use_prepared_statements_behind_a_tracking_pooler(start_pooler, po
         tokens = [cycle(hf) for _ in range(10)]
         assert any("holdfast_locks" in each for each in list_prepared(url))
     assert tokens == sorted(set(tokens))
-    assert not query(url, "SELECT name FROM pg_prepared_statements WHERE name LIKE 'holdfast%'")
+    assert count_executions(url) >= 20
 
 
 @pytest.mark.parametrize(
@@ -138,44 +151,67 @@ def test_engine_decides_whether_statements_may_be_prepared(
         assert bool(list_prepared(url)) == (threshold is not None)
 
 
-def test_clients_with_different_orders_run_their_own_statements_after_tracking_ends(
+def test_transaction_on_a_server_connection_without_its_statement_takes_effect_once(
     start_pooler, open_database, postgres_url
 ):
-    pooler = start_pooler()
-    url = pooler.redirect(postgres_url)
-    first, second = open_database(url), open_database(url)
-    assert read(second, TWO) == [2]
-    with first.engine.connect():
-        pooler.change_setting("max_prepared_statements", 0)
-    # Numbered in order, ONE would now get the name under which the second client knows TWO.
-    assert read(first, ONE) == [1]
-    assert "SELECT 1" in list_prepared(url)
-    assert [read(second, TWO), read(second, ONE), read(first, TWO)] == [[2], [1], [2]]
-
-
-@pytest.mark.parametrize("fault", ["unknown", "duplicate"])
-def test_transaction_with_a_lost_statement_takes_effect_once_and_ends_the_preparing(
-    start_pooler, open_database, postgres_url, fault
-):
-    pooler = start_pooler()
-    url = pooler.redirect(postgres_url)
+    url = start_pooler().redirect(postgres_url)
     database, tries = open_database(url), []
-    if fault == "unknown":
-        read(database, ONE)
-    else:
-        name = preparing.derive_name("SELECT 1").decode()
-        query(url, f"PREPARE {name} AS SELECT 1")
+    read_until_trusted(database, ONE)
+    query(url, f"DEALLOCATE {preparing.derive_name('SELECT 1').decode()}")
 
-    def write_across_the_change(connection):
+    def write_and_read(connection):
         tries.append(list(pipeline.send(connection, ADD_NOTE, {"text": "once"})))
-        pooler.change_setting("max_prepared_statements", 0)
         pipeline.send(connection, ONE, {})
 
-    database.transact(write_across_the_change)
+    database.transact(write_and_read)
     assert (len(tries), read(database, READ_NOTES)) == (2, ["once"])
-    pooler.change_setting("max_prepared_statements", 200)
-    executions = count_executions(url)
-    assert (read(database, TWO), count_executions(url)) == ([2], executions)
+    assert is_prepared(url, "SELECT 1")
+
+
+def test_pooler_that_resets_its_server_connections_causes_few_errors_and_no_failure(
+    start_pooler, postgres_server, postgres_url
+):
+    pooler, cycles = start_pooler(), 5 * preparing.POOLED_PREPARATIONS
+    pooler.change_setting("server_reset_query_always", 1)
+    before = count_misses(postgres_server)
+    with holdfast.connect_sync(pooler.redirect(postgres_url), ttl=3600) as hf:
+        tokens = [cycle(hf) for _ in range(cycles)]
+    assert tokens == sorted(set(tokens))
+    transactions = 2 * cycles
+    misses = count_misses(postgres_server) - before
+    assert 1 <= misses <= transactions / preparing.POOLED_PREPARATIONS + 1
+
+
+def test_server_connection_of_a_pooler_keeps_a_limited_number_of_statements(
+    start_pooler, open_database, postgres_url, monkeypatch
+):
+    monkeypatch.setattr(preparing, "SHARED_STATEMENTS_MAX", 5)
+    url = start_pooler().redirect(postgres_url)
+    query(url, "PREPARE of_the_application AS SELECT 'kept'")
+    first, second = open_database(url), open_database(url)
+    read_until_trusted(first, ONE)
+    for number in range(2, 20):
+        assert read(second, sa.select(sa.literal_column(str(number)))) == [number]
+    names = query(url, "SELECT name FROM pg_prepared_statements")
+    assert sum(each.startswith("holdfast_") for each in names) == 5
+    assert "of_the_application" in names
+    assert read(first, ONE) == [1]
+
+
+def test_statements_beyond_the_limit_of_a_connection_run_unprepared(open_database, postgres_url):
+    database = open_database(postgres_url)
+    for number in range(preparing.PREPARED_STATEMENTS_MAX + 5):
+        assert read(database, sa.select(sa.literal_column(str(number)))) == [number]
+    counting = sa.text("SELECT count(*) FROM pg_prepared_statements")
+    assert read(database, counting) == [preparing.PREPARED_STATEMENTS_MAX]
+
+
+def test_locks_work_in_a_database_without_the_language_of_the_preparations(postgres_url):
+    with holdfast.connect_sync(postgres_url) as hf:
+        first = cycle(hf)
+    query(postgres_url, "DROP EXTENSION plpgsql")
+    with holdfast.connect_sync(postgres_url) as hf:
+        assert cycle(hf) > first
 
 
 def test_calls_go_on_while_tracking_is_turned_off_and_on(start_pooler, postgres_url):
@@ -210,7 +246,7 @@ def test_statement_that_was_skipped_after_an_error_is_prepared_for_its_next_use(
         with pytest.raises(IntegrityError):
             list(pipeline.send(connection, ONE, {}))
     assert read(database, ONE) == [1]
-    assert "SELECT 1" in read(database, listing)
+    assert any(each.endswith(" AS SELECT 1") for each in read(database, listing))
 
 
 def test_changed_type_of_a_column_does_not_break_the_statements_that_a_pooler_keeps(
@@ -222,16 +258,24 @@ def test_changed_type_of_a_column_does_not_break_the_statements_that_a_pooler_ke
     assert read(open_database(url), READ_NOTES) == []
 
 
-def test_client_stops_preparing_if_a_second_pooler_hides_the_tracking_one(
+def test_clients_run_their_own_statements_behind_two_poolers_in_a_row(
+    start_pooler, open_database, postgres_url
+):
+    central = start_pooler(tracks=0)
+    urls = [start_pooler(central).redirect(central.redirect(postgres_url)) for _ in range(2)]
+    first, second = map(open_database, urls)
+    for _ in range(2 * preparing.POOLED_PREPARATIONS):
+        assert [read(first, ONE), read(second, TWO)] == [[1], [2]]
+    assert [read(first, TWO), read(second, ONE)] == [[2], [1]]
+
+
+def test_client_works_if_a_second_pooler_hides_the_tracking_one(
     start_pooler, open_database, postgres_url
 ):
     inner = start_pooler()
     url = start_pooler(inner, tracks=0).redirect(inner.redirect(postgres_url))
-    first, second = open_database(url), open_database(url)
-    add_notes(first, "a")
-    with pytest.raises((NoResponse, NotSent), match="already in use"):
-        add_notes(second, "b")
-    add_notes(second, "b")
+    add_notes(open_database(url), "a")
+    add_notes(open_database(url), "b")
     assert query(postgres_url, "SELECT text FROM notes ORDER BY 1") == ["a", "b"]
 
 

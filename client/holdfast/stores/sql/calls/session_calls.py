@@ -152,5 +152,5 @@ def read_session(connection: Connection, session: str) -> Row[Any] | None:
 
 
 def send_session_query(connection: Connection, session: str) -> Rows:
-    """Query the row of `session` and the database's time. In pipeline mode, the query may be deferred until its result is read."""
+    """Query the row of `session` and the database's time. With a pipeline, the query may be deferred until its result is read."""
     return send(connection, SELECT_SESSION, {"a_session": session})

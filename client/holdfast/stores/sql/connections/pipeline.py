@@ -46,7 +46,7 @@ class CommitFailed(Exception):
 
 
 class PreparedStatementLost(Exception):
-    """A prepared statement could not be used. Its transaction had no effect, and a repetition will not prepare anything."""
+    """A prepared statement could not be used. Its transaction had no effect, and a repetition avoids the cause."""
 
 
 def get_pipeline(connection: Connection | ConnectionPoolEntry) -> Pipeline | None:
@@ -55,12 +55,20 @@ def get_pipeline(connection: Connection | ConnectionPoolEntry) -> Pipeline | Non
 
 
 def send(connection: Connection, statement: Executable, values: Mapping[str, Any]) -> Rows:
-    """Execute or queue `statement`, and return its rows. Pass a prebuilt statement, because compiled SQL is cached per object."""
+    """Execute or queue `statement`, and return its rows. Pass a prebuilt statement, because compiled SQL is cached per object.
+
+    On PostgreSQL, a write without RETURNING has one empty row for each row that it has changed.
+    """
     pipeline = get_pipeline(connection)
     if pipeline is not None:
         return pipeline.send(connection, statement, values)
     result = connection.execute(statement, values)
-    return result.all() if result.returns_rows else ()
+    return result.all() if result.returns_rows else list_changed_rows(result.rowcount)
+
+
+def list_changed_rows(count: int) -> list[Any]:
+    """Return the rows that `send` gives for a write without RETURNING."""
+    return [()] * count
 
 
 def first_row(rows: Rows) -> Row[Any] | None:

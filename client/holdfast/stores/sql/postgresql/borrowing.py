@@ -63,7 +63,7 @@ def connect_like(engine: Engine, given: Engine, call_driver: Caller = call_in_pl
         dialect: Dialect, _entry: object, _arguments: object, named: dict[str, Any]
     ) -> Any:
         connection = call_given(open_postgres, dialect)
-        _apply_defaults(connection, named)
+        _apply_tcp_timeouts(connection, named)
         return connection
 
 
@@ -78,13 +78,11 @@ def _prepare_deadline(
     return wait_callbacks.EngineDeadline(is_on_client_thread=is_on_client_thread).start
 
 
-def _apply_defaults(connection: Any, named: dict[str, Any]) -> None:
-    """Apply Holdfast's TCP timeouts and prepared-statement setting to a connection that the application's engine has opened.
+def _apply_tcp_timeouts(connection: Any, named: dict[str, Any]) -> None:
+    """Apply Holdfast's TCP timeouts to a connection that the application's engine has opened.
 
     Without the TCP timeouts, a server that has vanished would block the renewals for many minutes.
     """
-    if named.get("prepare_threshold", 0) is None:
-        connection.prepare_threshold = None
     if not hasattr(socket, "TCP_USER_TIMEOUT") or "tcp_user_timeout" not in named:
         return
     with socket.socket(fileno=os.dup(connection.fileno())) as line:

@@ -5,6 +5,7 @@ Invariants:
 * A read-only server is refused when connecting. If an open connection turns out to lead to one, it is closed with its whole pool;
   that happens at a failover behind one name.
 * Every round trip has a deadline (`connections/deadlines.py`).
+* Every request is one message, so the server can end the transaction of a stalled client (`whole_requests.py`).
 * Connection settings in the address take precedence.
 """
 
@@ -62,6 +63,10 @@ def open_postgres(
         pool_use_lifo=True,
         **options,
     )
+    if engine.driver == "psycopg":
+        from holdfast.stores.sql.postgresql import whole_requests  # lazy: it imports psycopg
+
+        whole_requests.use_simple_protocol(engine)
     enforcer.install(engine)
     event.listen(engine, "handle_error", driver_errors.disconnect_if_read_only)
     return engine

@@ -1,15 +1,15 @@
-"""Batching of SQL statements into one round trip with libpq's pipeline mode, through psycopg's low-level interface.
+"""Batching of SQL statements into one query message (`whole_requests.py`), through psycopg's low-level interface.
 
 SQLAlchemy compiles each statement once, and psycopg converts the values. Their normal execution path costs several times as much
-CPU as the server needs for the statement.
+CPU as the server needs for the statement. The server stops at the first statement that fails.
 
-Invariant: a failure counts as a rollback only if the server has finished the pipeline. If the connection breaks, libpq blames
+Invariant: a failure counts as a rollback only if the server has finished the query. If the connection breaks, libpq blames
 the first statement whose result is missing, although the server may have run them all and committed.
 
 An application's thread may use `run_unattended`. A signal handler or an exception can stop that thread between any two steps:
 
-    before `pipeline_sync`   the statements are only in libpq's buffer, so the server has begun nothing
-    after it                 the server has them all, and commits or rolls back without a further message
+    before the message's last byte   the server has begun nothing
+    after it                         the server commits or rolls back without a further message
 
 So no transaction waits for that thread.
 """
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import select
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import psycopg
 from psycopg import pq
@@ -30,7 +30,12 @@ from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.runtime import forks
 from holdfast.runtime.logs import log
 from holdfast.stores.sql.connections import pipeline
-from holdfast.stores.sql.connections.driver_errors import describe_driver_error, is_read_only
+from holdfast.stores.sql.connections.driver_errors import (
+    DEADLOCK_STATES,
+    describe_driver_error,
+    get_sqlstate,
+    is_read_only,
+)
 from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 from holdfast.stores.sql.connections.prebuilt import (
     Compiled,
@@ -53,24 +58,16 @@ if TYPE_CHECKING:
 
     from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
 
-PREPARED_STATEMENTS_MAX: Final = 100
-"""The maximum number of prepared statements per connection. A statement with a list of keys counts once for each list length."""
-UNATTENDED_BYTES_MAX: Final = 7_000
-"""The most SQL and values that `run_unattended` sends. From 8 KiB on, libpq would send a part before `pipeline_sync`."""
-
 _DIALECT: Final = psycopg_dialect.dialect(paramstyle="numeric_dollar")  # type: ignore[no-untyped-call]
 _FAILED: Final = int(pq.ExecStatus.FATAL_ERROR)
-_PREPARED: Final = int(pq.ExecStatus.COMMAND_OK)
-_SYNCED: Final = int(pq.ExecStatus.PIPELINE_SYNC)
-_PIPELINE_OFF: Final = int(pq.PipelineStatus.OFF)
 _TEXT: Final = PyFormat.TEXT
 _CONNECTED: Final = int(pq.ConnStatus.OK)
 _IDLE: Final = int(pq.TransactionStatus.IDLE)
 
 
 def is_supported() -> bool:
-    """Return whether pipeline mode is usable. It needs support in libpq, and `select.poll`, which eventlet removes."""
-    return psycopg.capabilities.has_pipeline() and hasattr(select, "poll")
+    """Return whether a pipeline can wait for its socket. It needs `select.poll`, which eventlet removes."""
+    return hasattr(select, "poll")
 
 
 def enable_pipelines(engine: Engine, enforcer: DeadlineEnforcer) -> None:
@@ -81,29 +78,33 @@ def enable_pipelines(engine: Engine, enforcer: DeadlineEnforcer) -> None:
     @event.listens_for(engine, "connect")
     def probe_pooler(_connection: object, entry: ConnectionPoolEntry) -> None:
         created = pipeline.get_pipeline(entry)
-        if isinstance(created, LibpqPipeline) and poolers.needs_tracking_probe(entry):
-            created.prepare_if_tracked()
+        if isinstance(created, LibpqPipeline) and poolers.has_pooler(entry):
+            created.adapt_to_pooler()
 
 
 _BEGIN: Final = Compiled("BEGIN ISOLATION LEVEL READ COMMITTED", has_plan=False)
 _BEGIN_READ: Final = Compiled("BEGIN ISOLATION LEVEL REPEATABLE READ", has_plan=False)
 _COMMIT: Final = Compiled("COMMIT", has_plan=False)
+_ROLLBACK_STATES: Final = ("0A", "22", "23", "25", "26", "3F", "42", "53", "55", *DEADLOCK_STATES)
+"""The SQLSTATE prefixes of the errors that cannot follow a commit. An implicit commit fails as an error of the last statement."""
 
-_Step: TypeAlias = tuple[QueuedStatement, bool]
-"""One command in a pipeline: a statement, and whether the command executes it. Otherwise it prepares it."""
+
+class _Batch(NamedTuple):
+    """What one query message has asked for.
+
+    Attributes:
+        steps: For each expected result, its statement, and whether the step executes it. Otherwise the step is its preparation.
+        prepared: The texts of the statements that have a preparation.
+    """
+
+    steps: list[tuple[QueuedStatement, bool]]
+    prepared: set[str]
 
 
 class _Failure(NamedTuple):
     statement: Compiled
     cause: psycopg.Error
-    is_statement_lost: bool
-
-
-class _NewName(NamedTuple):
-    """The name of a statement that is being prepared, and the position of that command among the results."""
-
-    name: bytes
-    position: int
+    is_caused_by_preparing: bool
 
 
 class _ResponseLate(Exception):
@@ -124,39 +125,36 @@ class LibpqPipeline:
         self._transformer = Transformer(connection)
         self._poller = select.poll()
         self._poller.register(self._pgconn.socket, select.POLLIN)
-        self._may_prepare = connection.prepare_threshold is not None  # not yet behind a pooler
-        self._is_tracked = False
+        self._quote = pq.Escaping(self._pgconn).escape_literal
         self._switch = switch or preparing.PreparingSwitch()
-        # Once psycopg has prepared a statement, it deallocates all of the connection's at each rollback.
-        connection.prepare_threshold = None
-        self._names: dict[str, bytes] = {}
-        """The names of the prepared statements, by their text."""
-        self._new_names: dict[str, _NewName] = {}
-        """The same for the statements that the current round trip prepares."""
+        self._prepared: preparing.PreparedStatements | None = None
+        if connection.prepare_threshold is not None:
+            self._prepared = preparing.PreparedStatements(
+                self._switch, self._quote, is_pooled=False
+            )
         self._row_makers: dict[str, Callable[[Sequence[Any]], Any]] = {}
         self._queue: list[QueuedStatement] = []
-        self._late_results: list[PGresult] | None = None
-        """What has arrived of a response that `run_unattended` no longer waits for."""
+        self._is_response_late = False
+        """Whether `run_unattended` has stopped waiting for a response."""
         self._fork_cutoff = forks.SocketCutoff(self._pgconn.socket)
 
-    def prepare_if_tracked(self) -> None:
-        """Allow prepared statements if the pooler tracks them. Call this while connecting, which has a deadline of its own."""
-        self._is_tracked = self._switch.is_on and preparing.probe_tracking(self._run_commands)
-        self._may_prepare = self._is_tracked
+    def adapt_to_pooler(self) -> None:
+        """Prepare statements only if the pooler tracks its own. Call this while connecting, which has a deadline of its own."""
+        may_prepare = self._prepared is not None and self._switch.is_on
+        self._prepared = None
+        if may_prepare and preparing.probe_tracking(self._query_column, self._prepare_probe):
+            self._prepared = preparing.PreparedStatements(self._switch, self._quote, is_pooled=True)
 
-    def _run_commands(self, commands: list[preparing.Command]) -> list[str]:
-        self._pgconn.enter_pipeline_mode()
-        for text, name in commands:
-            if name is None:
-                self._pgconn.send_query_params(text.encode(), None)
-            else:
-                self._pgconn.send_prepare(name.encode(), text.encode())
-                self._pgconn.send_query_prepared(name.encode(), None)
-        self._pgconn.pipeline_sync()
+    def _query_column(self, text: str) -> list[str]:
         results: list[PGresult] = []
+        self._pgconn.send_query(text.encode())
         self._receive_all(results)
         last = results[-1]
         return [(last.get_value(row, 0) or b"").decode() for row in range(last.ntuples)]
+
+    def _prepare_probe(self, name: str, text: str) -> None:
+        self._pgconn.send_prepare(name.encode(), text.encode())
+        self._receive_all([])
 
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
@@ -164,13 +162,21 @@ class LibpqPipeline:
         """Queue a statement and return its rows lazily: reading them sends all queued statements."""
         schemas = connection.get_execution_options().get("schema_translate_map")
         compiled, ordered = bind_values(statement, _DIALECT, schemas and schemas.get(None), values)
-        if bytes in map(type, ordered):
-            # psycopg would escape them for a string literal, which depends on `standard_conforming_strings`.
-            ordered = [rf"\x{each.hex()}" if type(each) is bytes else each for each in ordered]
-        encoded = self._transformer.dump_sequence(ordered, [_TEXT] * len(ordered))
-        queued = QueuedStatement(self, connection, compiled, encoded)
+        literals = list(map(self._build_literal, ordered))
+        queued = QueuedStatement(self, connection, compiled, literals)
         self._queue.append(queued)
         return queued
+
+    def _build_literal(self, value: object) -> bytes:
+        if value is None:
+            return b"NULL"
+        if type(value) is int:
+            return b"'%d'" % value
+        if type(value) is bytes:
+            # psycopg would escape it for a string literal, which depends on `standard_conforming_strings`.
+            value = rf"\x{value.hex()}"
+        text = self._transformer.get_dumper(value, _TEXT).dump(value)
+        return b"NULL" if text is None else self._quote(text)
 
     @property
     def is_idle(self) -> bool:
@@ -180,7 +186,7 @@ class LibpqPipeline:
     @property
     def is_ready(self) -> bool:
         """Whether the connection works, and has neither unsent statements nor unread results."""
-        return self._pgconn.pipeline_status == _PIPELINE_OFF and self.is_idle and not self._queue
+        return self.is_idle and not self._queue
 
     def may_be_closed(self) -> bool:
         """Return whether the server has sent something to this idle connection, as it does when it closes it."""
@@ -191,6 +197,8 @@ class LibpqPipeline:
         self._queue = []
 
     def _load_rows(self, compiled: Compiled, result: PGresult) -> list[Any]:
+        if not result.ntuples:
+            return pipeline.list_changed_rows(result.command_tuples or 0)
         if (make_row := self._row_makers.get(compiled.text)) is None:
             columns = tuple(((result.fname(at) or b"").decode(),) for at in range(result.nfields))
             make_row = self._row_makers[compiled.text] = find_row_maker(columns)
@@ -206,14 +214,13 @@ class LibpqPipeline:
             begin = (
                 _BEGIN_READ if connection.get_execution_options().get(READ_ONLY_OPTION) else _BEGIN
             )
-            queue.insert(0, QueuedStatement(self, connection, begin, None))
+            queue.insert(0, QueuedStatement(self, connection, begin, ()))
         if commits:
-            queue.append(QueuedStatement(self, connection, _COMMIT, None))
+            queue.append(QueuedStatement(self, connection, _COMMIT, ()))
         results: list[PGresult] = []
-        was_preparing = self._switch.is_on
         try:
             with self._deadline:
-                steps = self._send_all(queue)
+                batch = self._send_all(queue)
                 self._receive_all(results)
         except (psycopg.OperationalError, OSError) as lost:
             reported = next((each for each in results if each.status == _FAILED), None)
@@ -223,27 +230,39 @@ class LibpqPipeline:
                 return error
             raise error from cause
         except BaseException as interruption:
-            connection.invalidate(interruption)  # it cannot leave pipeline mode with results unread
+            connection.invalidate(interruption)  # its results are unread
             raise
-        failure = self._load_results(steps, results)
+        failure = self._load_results(batch, results)
         if failure is None:
             return None
-        if was_preparing and failure.is_statement_lost and failure.statement is not _COMMIT:
+        if failure.is_caused_by_preparing and failure.statement is not _COMMIT:
             raise pipeline.PreparedStatementLost from failure.cause
         error = wrap_error(connection, failure.cause, is_disconnect=is_read_only(failure.cause))
         if failure.statement is _COMMIT:
             return error
         raise error from failure.cause
 
-    def _load_results(self, steps: list[_Step], results: list[PGresult]) -> _Failure | None:
-        """Keep the rows of `steps`, up to the one that has failed. Return that failure, if any."""
-        for (queued, is_executed), result in zip(steps, results, strict=True):
+    def _load_results(self, batch: _Batch, results: list[PGresult]) -> _Failure | None:
+        """Keep the rows of the batch's statements, up to the one that has failed. Return that failure, if any."""
+        for (queued, is_executed), result in zip(batch.steps, results, strict=False):
             if result.status == _FAILED:
-                cause = _build_driver_error(result)
-                return _Failure(queued.compiled, cause, _is_statement_lost(result))
+                return self._describe_failure(queued.compiled, result)
             if is_executed:
-                queued.rows = self._load_rows(queued.compiled, result) if result.ntuples else ()
+                queued.rows = self._load_rows(queued.compiled, result)
+        if results[-1].status == _FAILED:  # a cancellation can still follow the last result
+            last, _ = batch.steps[-1]
+            return self._describe_failure(last.compiled, results[-1])
+        if self._prepared is not None:
+            self._prepared.note_prepared(batch.prepared)
         return None
+
+    def _describe_failure(self, statement: Compiled, result: PGresult) -> _Failure:
+        is_caused_by_preparing = self._switch.note_failure(
+            _read_error_field(result, pq.DiagnosticField.SQLSTATE),
+            _read_error_field(result, pq.DiagnosticField.SOURCE_FUNCTION),
+            _read_error_field(result, pq.DiagnosticField.MESSAGE_PRIMARY),
+        )
+        return _Failure(statement, _build_driver_error(result), is_caused_by_preparing)
 
     def run_unattended(
         self,
@@ -267,85 +286,60 @@ class LibpqPipeline:
             self.send(connection, each, values)
         queue = self._queue
         self.clear()
-        if sum(map(_count_bytes, queue)) > UNATTENDED_BYTES_MAX:
-            raise NotSent("the statements are too long")
         results: list[PGresult] = []
         try:
-            steps = self._send_all(queue)
+            batch = self._send_all(queue)
             self._receive_all(results, seconds * 1000)
         except _ResponseLate:
-            self._late_results = results
+            self._is_response_late = True
             raise NoResponse(f"no response within {seconds:.3g} s") from None
         except psycopg.OperationalError as lost:
             raise NoResponse(describe_driver_error(lost)) from lost
-        if len(results) > len(steps):
-            raise NoResponse(f"the commit has failed: {_build_driver_error(results[-1])}")
-        if self._load_results(steps, results) is not None:
+        failure = self._load_results(batch, results)
+        if failure is None:
+            return next(iter(queue[-1]), None)
+        if get_sqlstate(failure.cause).startswith(_ROLLBACK_STATES):
             raise NotSent("a statement has failed")
-        return next(iter(queue[-1]), None)
+        raise NoResponse(f"a statement or its commit has failed: {failure.cause}")
 
     def finish_abandoned(self, connection: Connection, *, may_wait: bool) -> None:
         """Make the connection ready again after `run_unattended`, or invalidate it."""
         if self._pgconn.status != _CONNECTED:
             discard_pool(connection, None)
-        elif self._late_results is not None and may_wait:
-            self._drop_late_response(connection, self._late_results)
+        elif self._is_response_late and may_wait:
+            self._drop_late_response(connection)
         elif not self.is_ready:
             connection.invalidate()  # the server is not at fault, so the pool stays
 
-    def _drop_late_response(self, connection: Connection, results: list[PGresult]) -> None:
-        self._late_results = None
+    def _drop_late_response(self, connection: Connection) -> None:
+        self._is_response_late = False
         try:
             with self._deadline:
-                self._receive_all(results)
+                self._receive_all([])
         except (psycopg.OperationalError, OSError) as lost:
             log.debug("a connection was lost before its late response: %s", lost)
             discard_pool(connection, lost)
 
-    def _send_all(self, queue: list[QueuedStatement]) -> list[_Step]:
-        """Send the statements in `queue`. Return one step for each expected result."""
-        pgconn = self._pgconn
-        steps: list[_Step] = []
-        may_prepare = self._may_prepare and self._switch.is_on
-        pgconn.enter_pipeline_mode()
+    def _send_all(self, queue: list[QueuedStatement]) -> _Batch:
+        """Send the statements in `queue` as one query, with the preparations that they need."""
+        batch, commands = _Batch([], set()), []
+        prepared = self._prepared
         for queued in queue:
             text = queued.compiled.text
-            name = None
-            if may_prepare and queued.compiled.has_plan:
-                name = self._names.get(text) or self._send_prepare(queued, steps)
-            if name is None:
-                pgconn.send_query_params(text.encode(), queued.values)
+            if prepared is not None and queued.compiled.has_plan and prepared.admit(text):
+                if prepared.needs_preparation(text) and text not in batch.prepared:
+                    commands.append(prepared.build_preparation(text))
+                    batch.steps.append((queued, False))
+                    batch.prepared.add(text)
+                commands.append(preparing.build_execution(text, queued.values))
             else:
-                pgconn.send_query_prepared(name, queued.values)
-            steps.append((queued, True))
-        pgconn.pipeline_sync()
-        return steps
-
-    def _send_prepare(self, queued: QueuedStatement, steps: list[_Step]) -> bytes | None:
-        """Prepare a statement once in this round trip, as a further step. Return its name, or None if there are too many."""
-        text = queued.compiled.text
-        if text in self._new_names:
-            return self._new_names[text].name
-        if len(self._names) >= PREPARED_STATEMENTS_MAX:
-            return None
-        name = preparing.derive_name(text)
-        self._pgconn.send_prepare(name, text.encode())
-        self._new_names[text] = _NewName(name, len(steps))
-        steps.append((queued, False))
-        return name
-
-    def _keep_new_names(self, results: list[PGresult]) -> None:
-        """Remember the names that are now taken, because preparing one again would fail.
-
-        A pooler takes a name even if the server has refused or skipped the statement, and prepares it at its next use.
-        """
-        for text, (name, position) in self._new_names.items():
-            if self._is_tracked or results[position].status == _PREPARED:
-                self._names[text] = name
-        self._new_names.clear()
+                commands.append(preparing.insert_literals(text, queued.values))
+            batch.steps.append((queued, True))
+        self._pgconn.send_query(b";".join(commands))
+        return batch
 
     def _receive_all(self, results: list[PGresult], silence_ms: float | None = None) -> None:
-        """Read all results of the pipeline into `results`. Raise if the connection breaks or is shut down at its deadline."""
+        """Read all results of the query into `results`. Raise if the connection breaks or is shut down at its deadline."""
         pgconn = self._pgconn
         while pgconn.flush():
             writable = select.poll()
@@ -356,18 +350,10 @@ class LibpqPipeline:
                 self._wait(self._poller, silence_ms)
             result = pgconn.get_result()
             if result is None:
-                if pgconn.status != _CONNECTED:
-                    raise psycopg.OperationalError("the connection is lost")
-            elif (status := result.status) == _SYNCED:
-                # Before the connection counts as ready, so that an interrupt cannot make it forget a name.
-                if self._new_names:
-                    self._keep_new_names(results)
-                pgconn.exit_pipeline_mode()
-                return
-            else:
-                results.append(result)
-                if status == _FAILED and _is_statement_lost(result):
-                    self._switch.turn_off(str(_build_driver_error(result)))
+                break
+            results.append(result)
+        if pgconn.status != _CONNECTED:
+            raise psycopg.OperationalError("the connection is lost")
 
     def _wait(self, poller: select.poll, silence_ms: float | None) -> None:
         if not poller.poll(silence_ms):
@@ -375,20 +361,8 @@ class LibpqPipeline:
         self._pgconn.consume_input()
 
 
-def _count_bytes(queued: QueuedStatement) -> int:
-    return len(queued.compiled.text.encode()) + sum(map(len, filter(None, queued.values)))
-
-
 def _read_error_field(result: PGresult, field: pq.DiagnosticField) -> str:
     return (result.error_field(field) or b"").decode(errors="replace")
-
-
-def _is_statement_lost(result: PGresult) -> bool:
-    return preparing.is_statement_lost(
-        _read_error_field(result, pq.DiagnosticField.SQLSTATE),
-        _read_error_field(result, pq.DiagnosticField.SOURCE_FUNCTION),
-        _read_error_field(result, pq.DiagnosticField.MESSAGE_PRIMARY),
-    )
 
 
 def _build_driver_error(result: PGresult) -> psycopg.Error:

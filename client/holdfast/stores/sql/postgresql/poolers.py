@@ -1,9 +1,8 @@
 """Support for transaction-mode PostgreSQL poolers such as PgBouncer.
 
 A pooler reports a made-up backend process id, so each new connection compares that id with the real one. A direct connection
-applies its settings once. A pooled one applies them per transaction, so that they do not leak to other clients. There,
-psycopg prepares no statements, and a pipeline only on evidence (`preparing.py`). A timeout is only ever shortened, and
-`synchronous_commit` is only ever raised.
+applies its settings once. A pooled one applies them per transaction, so that they do not leak to other clients. A timeout
+is only ever shortened, and `synchronous_commit` is only ever raised. `preparing.py` has the rules for prepared statements.
 
 A pooler also hides a restart or a failover of its server. So the statement with the settings compares the server's start time
 with that of the last check of the tables. If they differ, it fails, and the statements that were sent with it do not run.
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
 _POOLED: Final = "holdfast_pooled"
 """The key in `Connection.info` of the statement that begins each transaction behind a pooler, or of None."""
 _CAN_OMIT_BEGIN: Final = "holdfast_can_omit_begin"
-_MAY_PREPARE: Final = "holdfast_may_prepare"
 _TRANSACTIONS: Final = "holdfast_transactions"
 
 TRANSACTIONS_PER_REVIEW: Final = 100
@@ -64,6 +62,19 @@ def build_synchronous_commit(*, is_local: bool) -> str:
     )
 
 
+def build_delivery_timeout(ms: int, *, is_local: bool) -> str:
+    """Return a SQL expression that makes the server close a connection whose client accepts no data for `ms`, or sooner.
+
+    No other timeout ends a transaction while the server waits to send a response that exceeds the socket's buffers. Only Linux has
+    this one, and other servers would log each try to set it.
+    """
+    return (
+        "CASE WHEN strpos(version(), 'linux') > 0"
+        f" AND CAST(current_setting('tcp_user_timeout') AS integer) NOT BETWEEN 1 AND {ms}"
+        f" THEN set_config('tcp_user_timeout', '{ms}', {is_local}) END"
+    )
+
+
 def _limit_timeout(name: str, seconds: int, *, is_local: bool) -> str:
     """Return a SQL expression that sets the timeout `name` to `seconds`, unless it is shorter already."""
     return (
@@ -76,10 +87,12 @@ def apply_connection_settings(
     engine: Engine, timeouts: Mapping[str, int], switched_off: Iterable[str], call_driver: Caller
 ) -> None:
     """Limit `timeouts` to their seconds and turn the other settings off, per connection or per transaction behind a pooler."""
+    idle_ms = timeouts["idle_in_transaction_session_timeout"] * 1000
 
     def set_all(is_local: bool) -> str:
         settings = [_limit_timeout(*each, is_local=is_local) for each in timeouts.items()]
         settings += [f"set_config('{name}', 'off', {is_local})" for name in switched_off]
+        settings.append(build_delivery_timeout(idle_ms, is_local=is_local))
         settings.append(build_synchronous_commit(is_local=is_local))
         return f"concat({', '.join(settings)})"
 
@@ -87,9 +100,6 @@ def apply_connection_settings(
 
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
         reported_pid = connection.info.backend_pid
-        threshold = getattr(connection, "prepare_threshold", None)
-        if threshold is not None:
-            connection.prepare_threshold = None  # with 0, psycopg would prepare even this query
         cursor = connection.cursor()
         cursor.execute(
             f"SELECT pg_backend_pid() = {reported_pid}, {_STARTED}, {_IS_READ_COMMITTED},"
@@ -105,9 +115,6 @@ def apply_connection_settings(
         entry.info[_POOLED] = None if is_direct else begin_pooled
         entry.info[_TRANSACTIONS] = 0
         entry.info[_CAN_OMIT_BEGIN] = is_direct or is_read_committed
-        entry.info[_MAY_PREPARE] = threshold is not None
-        if is_direct and threshold is not None:
-            connection.prepare_threshold = threshold
 
     event.listen(engine, "connect", partial(call_driver, on_connect))
     event.listen(engine, "begin", begin_transaction)
@@ -135,9 +142,9 @@ def can_omit_begin(connection: Connection) -> bool:
     return bool(connection.info[_CAN_OMIT_BEGIN])
 
 
-def needs_tracking_probe(entry: ConnectionPoolEntry) -> bool:
-    """Return whether a new connection leads to a pooler, and its own settings allow prepared statements."""
-    return entry.info[_POOLED] is not None and bool(entry.info[_MAY_PREPARE])
+def has_pooler(entry: ConnectionPoolEntry) -> bool:
+    """Return whether a connection has turned out to lead to a pooler when it was opened."""
+    return entry.info[_POOLED] is not None
 
 
 def explain_refused_parameter(error: Exception, url: URL) -> str | None:

@@ -1,42 +1,66 @@
-"""The rules for prepared statements on PostgreSQL: their names, when a pooler allows them, and when a client gives them up.
+"""The SQL text that runs a statement with its values: as a prepared statement where possible, and otherwise with literals.
 
-A prepared statement belongs to a server connection, and a pooler may run each transaction on another one. A pooler that *tracks*
-statements prepares them again where necessary, under names of its own. So a probe that the server lists under another name is
-evidence of tracking. Without that evidence, a pooled connection prepares nothing.
+A request must be one message (`whole_requests.py`), so statements are prepared and executed with SQL's PREPARE and EXECUTE. A
+*preparation* is a block that prepares a statement unless the server's connection has it already. It precedes the statement's first
+use on a connection.
 
-Tracking can be turned off while clients are connected. Their names then reach server connections that all clients share:
+A pooler may run each transaction on another server connection, and does not look into this SQL. Its clients therefore share the
+prepared statements of each server connection, and cannot know which of them it has:
 
-    time 0   client A prepares "grant" as its first statement, and client B "release"
-    time 1   the pooler stops tracking
-    time 2   a new name of A is prepared on a server connection
-    time 3   B executes its statement of that name there
+    time 0   a client sends the preparation with its first `POOLED_PREPARATIONS` uses, and so reaches the busy server connections
+    time 1   the pooler opens another one. There, EXECUTE fails, which rolls the transaction back
+    time 2   the client repeats the transaction, and begins again as at time 0
 
 Invariants:
-* A name is a hash of the statement's text. So at time 3, B runs the statement that it meant, or gets an error.
-* After such an error, the client prepares nothing more, on any connection. The error has rolled the transaction back, so it can be
-  repeated.
+* A name is a hash of the statement's text, and reaches the server unchanged. So no other statement can run in its place.
+* Behind a pooler, a client prepares only if that pooler *tracks* the prepared statements of the protocol. Its server connections
+  are then meant to keep statements. Another pooler may reset them after each transaction.
+* After an error that a preparation cannot mend, the client prepares nothing more, on any connection.
 """
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import re
 import secrets
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from holdfast.runtime.logs import log
+from holdfast.stores.sql.connections.prebuilt import COMPILED_STATEMENTS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Sequence
 
-_NAME_STATES: Final = ("26000", "42P05")
-"""The SQLSTATEs of an unknown and of a duplicate name."""
-_POOLER_NAME_ERRORS: Final = (
-    "prepared statement did not exist",
-    "prepared statement name is already in use",
-)
-"""The messages with which PgBouncer closes a connection for these two reasons."""
+PREPARED_STATEMENTS_MAX: Final = 100
+"""The maximum number of prepared statements per connection. A statement with a list of keys counts once for each list length."""
+SHARED_STATEMENTS_MAX: Final = 400
+"""The same for all clients together on a server connection of a pooler. Beyond it, a preparation removes the oldest statement."""
+POOLED_PREPARATIONS: Final = 20
+"""The number of round trips in which a statement has its preparation behind a pooler. That costs about as much as the statement."""
+
+_UNKNOWN_NAME: Final = "26000"
 _CHANGED_COLUMNS: Final = ("0A000", "RevalidateCachedQuery")
 """The SQLSTATE and the server's function if a result's type has changed. Behind a pooler, that outlasts a new connection."""
+_UNUSABLE_LANGUAGE: Final = "plpgsql"
+_UNUSABLE_LANGUAGE_STATES: Final = ("42501", "42704")
+"""The SQLSTATEs of a preparation if the role may not use its language, or the database lacks it."""
+
+_PREPARATION: Final = (
+    b"DECLARE oldest text; BEGIN EXECUTE %b; PERFORM repeat(' ', 500000); %b"
+    b" EXCEPTION WHEN duplicate_prepared_statement THEN NULL; END"
+)
+"""The block of a preparation, with places for the PREPARE and for `_REMOVE_OLDEST`.
+
+An EXECUTE needs a little more than the 128 KiB that glibc keeps free, so the server would map and unmap memory for each one, at up
+to a fifth of its time. glibc keeps more once a process has freed a large block, which is what the `repeat` is for.
+"""
+_REMOVE_OLDEST: Final = (
+    b"FOR oldest IN SELECT name FROM pg_catalog.pg_prepared_statements WHERE name ~ '^holdfast_'"
+    b" ORDER BY prepare_time DESC OFFSET %d LOOP EXECUTE 'DEALLOCATE ' || quote_ident(oldest); END LOOP;"
+)
+_PLACEHOLDER: Final = re.compile(rb"""(?:"[^"]*"|'[^']*'|\w[\w$]*)|\$(\d+)""")
+"""A parameter such as `$1`, whose number is the group. Names and strings match too, so that no `$` inside them counts."""
 
 _MAY_LIST: Final = (
     "SELECT 1 WHERE has_table_privilege('pg_catalog.pg_prepared_statements', 'SELECT')"
@@ -48,51 +72,114 @@ _LIST_PROBES: Final = (
 """The probe. Its text matches its own pattern, so it lists itself."""
 
 
-class Command(NamedTuple):
-    """A statement without parameters. If it has a name, it is prepared under that name before it runs."""
-
-    text: str
-    name: str | None = None
-
-
 class PreparingSwitch:
-    """Whether the connections of one client may still use prepared statements."""
+    """What the connections of one client have learned from failed prepared statements."""
 
     def __init__(self) -> None:
         self.is_on = True
+        self.misses = 0
+        """How often a server connection has lacked a statement."""
 
-    def turn_off(self, reason: str) -> None:
-        """Stop the use of prepared statements for the rest of the client's life."""
+    def note_failure(self, state: str, function: str, message: str) -> bool:
+        """Learn from an error with this SQLSTATE, source function and message. Return whether preparing has caused it."""
+        if state == _UNKNOWN_NAME:
+            self.misses += 1
+            return True
+        lacks_language = state in _UNUSABLE_LANGUAGE_STATES and _UNUSABLE_LANGUAGE in message
+        if not lacks_language and (state, function) != _CHANGED_COLUMNS:
+            return False
         if self.is_on:
             self.is_on = False
-            log.info("this client no longer prepares its statements: %s", reason)
+            log.info("this client no longer prepares its statements: %s", message)
+        return True
 
 
+class PreparedStatements:
+    """The statements that one connection has prepared. `quote` converts bytes to a string literal for that connection."""
+
+    def __init__(
+        self, switch: PreparingSwitch, quote: Callable[[bytes], bytes], *, is_pooled: bool
+    ) -> None:
+        self._switch = switch
+        self._quote = quote
+        self._needed = POOLED_PREPARATIONS if is_pooled else 1
+        self._cleanup = _REMOVE_OLDEST % SHARED_STATEMENTS_MAX if is_pooled else b""
+        self._preparations: dict[str, int] = {}
+        """How many preparations have succeeded since the client's last miss, by the statement's text."""
+        self._misses = switch.misses
+
+    def admit(self, text: str) -> bool:
+        """Return whether the statement `text` is to run as a prepared one. If so, it counts against the connection's limit."""
+        if not self._switch.is_on:
+            return False
+        if self._misses != self._switch.misses:
+            self._preparations = dict.fromkeys(self._preparations, 0)
+            self._misses = self._switch.misses
+        if len(self._preparations) < PREPARED_STATEMENTS_MAX:
+            self._preparations.setdefault(text, 0)
+        return text in self._preparations
+
+    def needs_preparation(self, text: str) -> bool:
+        """Return whether the server's connection is likely to lack an admitted statement."""
+        return self._preparations[text] < self._needed
+
+    def build_preparation(self, text: str) -> bytes:
+        """Return the SQL that prepares the statement `text`, unless the server's connection has it."""
+        prepare = b"PREPARE %b AS %b" % (derive_name(text), text.encode())
+        return b"DO " + self._quote(_PREPARATION % (self._quote(prepare), self._cleanup))
+
+    def note_prepared(self, texts: Iterable[str]) -> None:
+        """Record that the preparations of `texts` have succeeded."""
+        for text in texts:
+            self._preparations[text] += 1
+
+
+@functools.lru_cache(COMPILED_STATEMENTS_MAX)
 def derive_name(text: str) -> bytes:
     """Return the name under which every client prepares the SQL `text`."""
     return f"holdfast_{hashlib.sha256(text.encode()).hexdigest()[:32]}".encode()
 
 
-def is_statement_lost(state: str, function: str, message: str) -> bool:
-    """Return whether an error with this SQLSTATE, source function and message would not occur without prepared statements."""
-    return (
-        state in _NAME_STATES
-        or (state, function) == _CHANGED_COLUMNS
-        or message in _POOLER_NAME_ERRORS
-    )
+def build_execution(text: str, literals: Sequence[bytes]) -> bytes:
+    """Return the SQL that executes the prepared statement `text` with the values `literals`."""
+    if not literals:
+        return b"EXECUTE " + derive_name(text)
+    return b"EXECUTE %b(%b)" % (derive_name(text), b",".join(literals))
 
 
-def probe_tracking(run: Callable[[list[Command]], list[str]]) -> bool:
+def insert_literals(text: str, literals: Sequence[bytes]) -> bytes:
+    """Return the statement `text` with `literals` in place of its parameters."""
+    if not literals:
+        return text.encode()
+    pieces = _split_at_parameters(text)
+    return b"".join([literals[each] if isinstance(each, int) else each for each in pieces])
+
+
+@functools.lru_cache(COMPILED_STATEMENTS_MAX)
+def _split_at_parameters(text: str) -> tuple[bytes | int, ...]:
+    """Return the pieces of the statement `text`. A number stands for the parameter with that index."""
+    sql, start = text.encode(), 0
+    pieces: list[bytes | int] = []
+    for found in _PLACEHOLDER.finditer(sql):
+        if found[1] is not None:
+            pieces += [sql[start : found.start()], int(found[1]) - 1]
+            start = found.end()
+    return (*pieces, sql[start:])
+
+
+def probe_tracking(query: Callable[[str], list[str]], prepare: Callable[[str, str], None]) -> bool:
     """Return whether the pooler of a connection tracks prepared statements. If it does not, the probe is removed again.
 
-    All steps are one transaction, so they meet the same server connection.
+    Such a pooler gives a statement a name of its own. All steps are one transaction, so they meet the same server connection.
 
     Args:
-        run: Sends commands in one round trip, and returns the first column of the last one's rows, or nothing if one has failed.
+        query: Runs SQL, and returns the first column of its last statement's rows, or nothing if it has failed.
+        prepare: Prepares a statement with a message of the protocol, given its name and its text.
     """
     name = f"holdfast_probe_{secrets.token_hex(8)}"
-    may_list = run([Command("BEGIN"), Command(_MAY_LIST)])
-    listed = run([Command(_LIST_PROBES, name)]) if may_list else []
-    removal = [Command(f"DEALLOCATE {name}")] if name in listed else []
-    run([*removal, Command("COMMIT")])
+    listed = []
+    if query(f"BEGIN; {_MAY_LIST}"):
+        prepare(name, _LIST_PROBES)
+        listed = query(_LIST_PROBES)
+    query(f"DEALLOCATE {name}; COMMIT" if name in listed else "COMMIT")
     return bool(listed) and name not in listed

@@ -400,13 +400,16 @@ class Database:
     ) -> T:
         """Run `work` in one transaction. `prepared` is the last check of the tables, which must still hold.
 
-        Only a lost prepared statement leads to a second try, in which the pipelines prepare nothing (`postgresql/preparing.py`).
+        Only a prepared statement that could not be used leads to another try (`postgresql/preparing.py`).
         """
-        try:
-            return self._try_transaction(work, prepared, read_only, keeps)
-        except pipeline.PreparedStatementLost as lost:
-            log.debug("repeating the transaction without prepared statements: %s", lost.__cause__)
-        return self._try_transaction(work, prepared, read_only, keeps)
+        for _ in range(TRANSACTION_TRIES_MAX):
+            try:
+                return self._try_transaction(work, prepared, read_only, keeps)
+            except pipeline.PreparedStatementLost as lost:
+                log.debug("repeating the transaction after a lost statement: %s", lost.__cause__)
+        raise base.overloaded_refusal(
+            f"the server lacked a prepared statement {TRANSACTION_TRIES_MAX} times; retry"
+        )
 
     def _try_transaction(
         self,

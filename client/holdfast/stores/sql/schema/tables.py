@@ -230,7 +230,8 @@ class now_ms(DialectExpression):
     type = sa.BigInteger()
     inherit_cache = True
     texts: ClassVar = {
-        "postgresql": "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000 AS BIGINT)",
+        # Unlike EXTRACT, `date_part` avoids the slow type `numeric`.
+        "postgresql": "CAST(date_part('epoch', clock_timestamp()) * 1000 AS BIGINT)",
         "mysql": "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000)",
         "sqlite": "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)",
     }

@@ -1,0 +1,48 @@
+"""The rule that PostgreSQL gets each request as one message, so that no stalled client keeps a row locked.
+
+The server ends an idle transaction by a timer, which runs from its last response until it has read the next *message* completely.
+A request of the extended query protocol has several messages. After the first, no timer runs until the last one, Sync:
+
+    time 0   the server reads Bind, and stops the timer
+    time 1   it reads Execute, and locks a row
+    time 2   the client freezes, or its connection is cut. The server waits for Sync, and keeps the row, for ever
+
+A request of the simple query protocol is one message, with any number of statements and their values as literals. Until its last
+byte has arrived, nothing of it runs, and the timer of an open transaction goes on.
+
+psycopg2 knows only the simple protocol. This module holds psycopg 3 to it for the statements that SQLAlchemy executes, and
+`pipeline.py` does so for the queued ones. `poolers.build_delivery_timeout` covers a response that the client does not read.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+from sqlalchemy import event
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import Engine
+    from sqlalchemy.engine.default import DefaultExecutionContext
+
+
+def use_simple_protocol(engine: Engine) -> None:
+    """Make a psycopg engine send each statement as one message. psycopg then prepares no statement either."""
+
+    @event.listens_for(engine, "connect", insert=True)
+    def bind_values_in_client(connection: psycopg.Connection[Any], _entry: object) -> None:
+        given = connection.cursor_factory
+        if not issubclass(given, psycopg.ClientCursor):
+            # The given class stays a base, because it may trace the queries for the application.
+            connection.cursor_factory = type("ClientCursor", (psycopg.ClientCursor, given), {})
+
+    @event.listens_for(engine, "do_executemany")
+    def execute_singly(
+        cursor: Any, statement: str, rows: Sequence[Any], context: DefaultExecutionContext
+    ) -> bool:
+        # psycopg's `executemany` uses the extended protocol with every class of cursor.
+        for row in rows:
+            engine.dialect.do_execute(cursor, statement, row, context)
+        return True
