@@ -54,7 +54,8 @@ _STALE_NOTE: Final = (
     "Stop this attempt, and deliver the message again: a later holder of the lock may have had another message.\n"
     "Only if new grants are refused too, the locks have moved to another store, or their data was lost. Then find N, the "
     "highest floor of all keys, with `SELECT max(fence) FROM fences`. Add `fence_floor=N` to the address of a SQL, Redis or "
-    'memory store; on a cluster, call `hf.import_records([], floor=N, operator="NAME")` once. See docs/guide/fencing.md, '
+    'memory store; on a cluster, call `hf.import_records([], floor=N, operator="NAME")` once, which also starts a '
+    "verification period. See docs/guide/fencing.md, "
     "'Another store under the same resource'."
 )
 

@@ -50,7 +50,8 @@ def idempotency_key(payment: str | uuid.UUID, action: str, *, secret: bytes | No
     for part in (action, payment):
         if not isinstance(part, str):
             raise TypeError(
-                f"an idempotency key is made from text, not from {part!r}: a token or a fence would pay once for each holder"
+                f"an idempotency key is made from text, not from {part!r}. If that is the payment's id, pass str(id). "
+                "Never pass a token or a fence, which would pay once for each holder"
             )
         if not part:
             raise ValueError("an idempotency key needs the payment and the action")

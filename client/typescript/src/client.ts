@@ -153,7 +153,11 @@ export class Client {
     return this.#tryLock(keys, options);
   }
 
-  /** Acquire a lock and return true, or return false if it is not free. It is renewed until `releaseLock`. Prefer `tryLock`. */
+  /**
+   * Acquire a lock and return true, or return false if it is not free. It is renewed until `releaseLock`. Prefer `tryLock`.
+   *
+   * False does not mean that the work is done: the holder may have another message, so deliver this one again.
+   */
   acquireLock(key: string, options: LockOptions = {}): Promise<boolean> {
     return this.#keyed.acquire(key, (onRelease) => this.#tryLock([key], options, onRelease));
   }

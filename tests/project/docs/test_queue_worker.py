@@ -109,6 +109,33 @@ def test_worker_gives_each_kind_of_message_the_outcome_of_the_table(worker: Work
     assert worker.read_amounts() == (3000, 3000)
 
 
+@pytest.mark.parametrize(
+    "fault",
+    [
+        {"currency": "eur"},
+        {"currency": "EURO"},
+        {"amount": 7.5},
+        {"amount": True},
+        {"amount": -1},
+        {"amount": 10**12 + 1},
+        {"payment": 4},
+        {"payment": "p" * 257},
+        {"customer": "12\n34"},
+        {"customer": None},
+    ],
+)
+def test_message_that_the_ledger_would_refuse_goes_to_review_without_a_charge(
+    worker: Worker, tmp_path: Path, fault: dict[str, Any]
+) -> None:
+    assert worker.handle(CAPTURE | fault) == "review"
+    assert list(tmp_path.glob("*.transfer")) == []
+
+
+def test_message_whose_refund_id_is_null_is_a_capture(worker: Worker) -> None:
+    assert worker.handle(CAPTURE | {"refund_id": None}) == "done"
+    assert worker.read_amounts() == (5000, 5000)
+
+
 def test_duplicates_send_nothing_to_a_provider_that_has_forgotten_their_keys(
     worker: Worker, tmp_path: Path
 ) -> None:
