@@ -130,12 +130,14 @@ class CuttingRelay:
     def _forward_to_point(self, piece, server):
         self._is_open.wait()
         with self._mutex:
+            is_cut = self._is_counting and self._points_left == 0
             if self._is_counting:
-                if self._points_left == 0:
-                    self._is_open.clear()
-                    self.cut_after = piece
                 self._points_left -= 1
+            if is_cut:
+                self._is_open.clear()
         server.sendall(piece)
+        if is_cut:
+            self.cut_after = piece
 
     def _forward_responses(self, server, client):
         while piece := server.recv(65_536):

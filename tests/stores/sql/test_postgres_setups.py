@@ -609,6 +609,24 @@ def test_cursor_class_of_an_engine_still_sees_the_ledgers_queries_without_their_
     assert not any("secret" in each for each in queries)
 
 
+class BinaryCursor(psycopg.Cursor):
+    def __init__(self, *arguments, **named):
+        super().__init__(*arguments, **named)
+        self.format = psycopg.pq.Format.BINARY
+
+
+@pytest.mark.parametrize(
+    "factory",
+    [BinaryCursor, psycopg.ClientCursor, partial(psycopg.Cursor)],
+    ids=["binary", "client", "function"],
+)
+def test_engine_with_a_cursor_factory_of_its_own_locks_and_books(postgres_url, factory):
+    engine = create_engine(postgres_url, connect_args={"cursor_factory": factory})
+    with holdfast.connect_sync(engine) as hf, Ledger(engine) as ledger, hf.lock("k") as grant:
+        ledger.capture(grant, payment="p", customer="c", amount=5, currency="EUR")
+        assert ledger.net_amount("p") == 5
+
+
 async def test_async_engine_lends_its_arguments_hooks_and_schema(postgres_url, new_role):
     name, _ = new_role()
     url = make_url(postgres_url)

@@ -177,25 +177,46 @@ def test_pooler_that_resets_its_server_connections_causes_few_errors_and_no_fail
     with holdfast.connect_sync(pooler.redirect(postgres_url), ttl=3600) as hf:
         tokens = [cycle(hf) for _ in range(cycles)]
     assert tokens == sorted(set(tokens))
-    transactions = 2 * cycles
-    misses = count_misses(postgres_server) - before
-    assert 1 <= misses <= transactions / preparing.POOLED_PREPARATIONS + 1
+    assert 1 <= count_misses(postgres_server) - before <= 3
 
 
-def test_server_connection_of_a_pooler_keeps_a_limited_number_of_statements(
-    start_pooler, open_database, postgres_url, monkeypatch
+def test_application_that_removes_the_statements_of_a_shared_pool_causes_few_errors(
+    start_pooler, postgres_server, postgres_url
 ):
-    monkeypatch.setattr(preparing, "SHARED_STATEMENTS_MAX", 5)
     url = start_pooler().redirect(postgres_url)
-    query(url, "PREPARE of_the_application AS SELECT 'kept'")
+    before = count_misses(postgres_server)
+    with holdfast.connect_sync(url, ttl=3600) as hf:
+        for _ in range(100):
+            for _ in range(4):
+                cycle(hf)
+            query(url, "DEALLOCATE ALL")  # psycopg does that at a rollback
+    assert 1 <= count_misses(postgres_server) - before <= 4
+
+
+def test_backoff_grows_with_each_early_miss_up_to_its_limit_and_ends_with_a_rare_one():
+    switch, lengths = preparing.PreparingSwitch(), []
+    for plain_trips in (0, 0, 0, 0, 0, 0, preparing.RARE_MISS_TRIPS, 0):
+        switch.plain_trips += plain_trips
+        assert switch.note_failure("26000", "", "")
+        lengths.append(switch.pooled_preparations)
+    assert lengths == [80, 320, 1_280, 5_120, 20_000, 20_000, 20, 80]
+
+
+def test_full_server_connection_keeps_its_statements_and_a_further_client_prepares_none(
+    start_pooler, open_database, postgres_server, postgres_url, monkeypatch
+):
+    url = start_pooler().redirect(postgres_url)
     first, second = open_database(url), open_database(url)
     read_until_trusted(first, ONE)
+    names = "SELECT name FROM pg_prepared_statements WHERE name ~ '^holdfast_' ORDER BY 1"
+    kept, misses = query(url, names), count_misses(postgres_server)
+    monkeypatch.setattr(preparing, "SHARED_STATEMENTS_MAX", len(kept))
     for number in range(2, 20):
         assert read(second, sa.select(sa.literal_column(str(number)))) == [number]
-    names = query(url, "SELECT name FROM pg_prepared_statements")
-    assert sum(each.startswith("holdfast_") for each in names) == 5
-    assert "of_the_application" in names
+    executions = count_executions(url)
     assert read(first, ONE) == [1]
+    assert count_executions(url) > executions
+    assert (query(url, names), count_misses(postgres_server)) == (kept, misses)
 
 
 def test_statements_beyond_the_limit_of_a_connection_run_unprepared(open_database, postgres_url):

@@ -253,7 +253,7 @@ class LibpqPipeline:
             last, _ = batch.steps[-1]
             return self._describe_failure(last.compiled, results[-1])
         if self._prepared is not None:
-            self._prepared.note_prepared(batch.prepared)
+            self._prepared.note_success(batch.prepared)
         return None
 
     def _describe_failure(self, statement: Compiled, result: PGresult) -> _Failure:

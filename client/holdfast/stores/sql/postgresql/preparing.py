@@ -8,8 +8,11 @@ A pooler may run each transaction on another server connection, and does not loo
 prepared statements of each server connection, and cannot know which of them it has:
 
     time 0   a client sends the preparation with its first `POOLED_PREPARATIONS` uses, and so reaches the busy server connections
-    time 1   the pooler opens another one. There, EXECUTE fails, which rolls the transaction back
+    time 1   the pooler opens another one. There, EXECUTE fails, which rolls the transaction back. This is a *miss*
     time 2   the client repeats the transaction, and begins again as at time 0
+
+Each miss is an error in the server's log. If the pooler or an application keeps removing statements, as psycopg does at a rollback,
+the client therefore sends the preparations for longer after each miss.
 
 Invariants:
 * A name is a hash of the statement's text, and reaches the server unchanged. So no other statement can run in its place.
@@ -30,14 +33,21 @@ from holdfast.runtime.logs import log
 from holdfast.stores.sql.connections.prebuilt import COMPILED_STATEMENTS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
 PREPARED_STATEMENTS_MAX: Final = 100
 """The maximum number of prepared statements per connection. A statement with a list of keys counts once for each list length."""
-SHARED_STATEMENTS_MAX: Final = 400
-"""The same for all clients together on a server connection of a pooler. Beyond it, a preparation removes the oldest statement."""
+SHARED_STATEMENTS_MAX: Final = 1_000
+"""The same for all clients together on a server connection of a pooler. A statement takes about 40 KiB there.
+
+Making room for another one would not help: the clients of many stores would keep removing each other's statements.
+"""
 POOLED_PREPARATIONS: Final = 20
 """The number of round trips in which a statement has its preparation behind a pooler. That costs about as much as the statement."""
+BACKOFF_FACTOR: Final = 4
+POOLED_PREPARATIONS_MAX: Final = 20_000
+RARE_MISS_TRIPS: Final = 1_000
+"""A miss after this many round trips without a preparation is normal for a pool, and ends the backoff."""
 
 _UNKNOWN_NAME: Final = "26000"
 _CHANGED_COLUMNS: Final = ("0A000", "RevalidateCachedQuery")
@@ -47,17 +57,18 @@ _UNUSABLE_LANGUAGE_STATES: Final = ("42501", "42704")
 """The SQLSTATEs of a preparation if the role may not use its language, or the database lacks it."""
 
 _PREPARATION: Final = (
-    b"DECLARE oldest text; BEGIN EXECUTE %b; PERFORM repeat(' ', 500000); %b"
+    b"BEGIN EXECUTE %b; PERFORM repeat(' ', 500000); %b"
     b" EXCEPTION WHEN duplicate_prepared_statement THEN NULL; END"
 )
-"""The block of a preparation, with places for the PREPARE and for `_REMOVE_OLDEST`.
+"""The block of a preparation, with places for the PREPARE and for `_REQUIRE_ROOM`.
 
 An EXECUTE needs a little more than the 128 KiB that glibc keeps free, so the server would map and unmap memory for each one, at up
 to a fifth of its time. glibc keeps more once a process has freed a large block, which is what the `repeat` is for.
 """
-_REMOVE_OLDEST: Final = (
-    b"FOR oldest IN SELECT name FROM pg_catalog.pg_prepared_statements WHERE name ~ '^holdfast_'"
-    b" ORDER BY prepare_time DESC OFFSET %d LOOP EXECUTE 'DEALLOCATE ' || quote_ident(oldest); END LOOP;"
+_NO_ROOM: Final = "holdfast: this server connection has too many prepared statements"
+_REQUIRE_ROOM: Final = (
+    "IF (SELECT count(*) FROM pg_catalog.pg_prepared_statements WHERE name ~ '^holdfast_') > {limit}"
+    " THEN DEALLOCATE {name}; RAISE '{message}'; END IF;"
 )
 _PLACEHOLDER: Final = re.compile(rb"""(?:"[^"]*"|'[^']*'|\w[\w$]*)|\$(\d+)""")
 """A parameter such as `$1`, whose number is the group. Names and strings match too, so that no `$` inside them counts."""
@@ -78,20 +89,31 @@ class PreparingSwitch:
     def __init__(self) -> None:
         self.is_on = True
         self.misses = 0
-        """How often a server connection has lacked a statement."""
+        self.pooled_preparations = POOLED_PREPARATIONS
+        self.plain_trips = 0
+        """The round trips without a preparation since the last miss."""
 
     def note_failure(self, state: str, function: str, message: str) -> bool:
         """Learn from an error with this SQLSTATE, source function and message. Return whether preparing has caused it."""
         if state == _UNKNOWN_NAME:
-            self.misses += 1
+            self._note_miss()
             return True
         lacks_language = state in _UNUSABLE_LANGUAGE_STATES and _UNUSABLE_LANGUAGE in message
-        if not lacks_language and (state, function) != _CHANGED_COLUMNS:
+        if not lacks_language and (state, function) != _CHANGED_COLUMNS and message != _NO_ROOM:
             return False
         if self.is_on:
             self.is_on = False
             log.info("this client no longer prepares its statements: %s", message)
         return True
+
+    def _note_miss(self) -> None:
+        if self.plain_trips >= RARE_MISS_TRIPS:
+            self.pooled_preparations = POOLED_PREPARATIONS
+        else:
+            longer = self.pooled_preparations * BACKOFF_FACTOR
+            self.pooled_preparations = min(longer, POOLED_PREPARATIONS_MAX)
+        self.plain_trips = 0
+        self.misses += 1
 
 
 class PreparedStatements:
@@ -102,8 +124,7 @@ class PreparedStatements:
     ) -> None:
         self._switch = switch
         self._quote = quote
-        self._needed = POOLED_PREPARATIONS if is_pooled else 1
-        self._cleanup = _REMOVE_OLDEST % SHARED_STATEMENTS_MAX if is_pooled else b""
+        self._is_pooled = is_pooled
         self._preparations: dict[str, int] = {}
         """How many preparations have succeeded since the client's last miss, by the statement's text."""
         self._misses = switch.misses
@@ -121,16 +142,24 @@ class PreparedStatements:
 
     def needs_preparation(self, text: str) -> bool:
         """Return whether the server's connection is likely to lack an admitted statement."""
-        return self._preparations[text] < self._needed
+        needed = self._switch.pooled_preparations if self._is_pooled else 1
+        return self._preparations[text] < needed
 
     def build_preparation(self, text: str) -> bytes:
         """Return the SQL that prepares the statement `text`, unless the server's connection has it."""
-        prepare = b"PREPARE %b AS %b" % (derive_name(text), text.encode())
-        return b"DO " + self._quote(_PREPARATION % (self._quote(prepare), self._cleanup))
+        name, check = derive_name(text), ""
+        if self._is_pooled:
+            check = _REQUIRE_ROOM.format(
+                limit=SHARED_STATEMENTS_MAX, name=name.decode(), message=_NO_ROOM
+            )
+        prepare = b"PREPARE %b AS %b" % (name, text.encode())
+        return b"DO " + self._quote(_PREPARATION % (self._quote(prepare), check.encode()))
 
-    def note_prepared(self, texts: Iterable[str]) -> None:
-        """Record that the preparations of `texts` have succeeded."""
-        for text in texts:
+    def note_success(self, prepared: Collection[str]) -> None:
+        """Record that a round trip has succeeded, which had the preparations of the statements `prepared`."""
+        if not prepared:
+            self._switch.plain_trips += 1
+        for text in prepared:
             self._preparations[text] += 1
 
 

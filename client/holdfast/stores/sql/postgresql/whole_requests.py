@@ -33,10 +33,7 @@ def use_simple_protocol(engine: Engine) -> None:
 
     @event.listens_for(engine, "connect", insert=True)
     def bind_values_in_client(connection: psycopg.Connection[Any], _entry: object) -> None:
-        given = connection.cursor_factory
-        if not issubclass(given, psycopg.ClientCursor):
-            # The given class stays a base, because it may trace the queries for the application.
-            connection.cursor_factory = type("ClientCursor", (psycopg.ClientCursor, given), {})
+        connection.cursor_factory = _derive_client_cursor(connection.cursor_factory)
 
     @event.listens_for(engine, "do_executemany")
     def execute_singly(
@@ -46,3 +43,15 @@ def use_simple_protocol(engine: Engine) -> None:
         for row in rows:
             engine.dialect.do_execute(cursor, statement, row, context)
         return True
+
+
+def _derive_client_cursor(given: object) -> type[Any]:
+    """Return a class of cursors that send values as literals. The class `given` stays its base, because it may trace queries."""
+    base: type[Any] = given if isinstance(given, type) else psycopg.Cursor
+    bases = (base,) if issubclass(base, psycopg.ClientCursor) else (psycopg.ClientCursor, base)
+
+    def initialize(cursor: Any, *arguments: Any, **named: Any) -> None:
+        base.__init__(cursor, *arguments, **named)
+        cursor.format = psycopg.pq.Format.TEXT  # the simple protocol has no binary results
+
+    return type("ClientCursor", bases, {"__init__": initialize})
