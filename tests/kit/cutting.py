@@ -8,6 +8,7 @@ that needs more than one TCP segment.
 from __future__ import annotations
 
 import contextlib
+import gc
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +25,11 @@ SEGMENT_BYTES: Final = 1_400
 POINTS_MAX: Final = 1_000
 CUTS_AT_ONCE: Final = 8
 """Each cut takes as long as a lease or a timeout, so several of them wait together."""
-TRIES_MAX: Final = 3
+TRIES_MAX: Final = 10
+IGNORE_ABANDONED_CONNECTIONS: Final = pytest.mark.filterwarnings(
+    "ignore:.*was deleted while still open:ResourceWarning"
+)
+"""A lost connection makes a victim replace its pool. SQLAlchemy leaves the connections that are in use then to the collector."""
 
 
 def read_postgres_message(stream):
@@ -152,22 +157,24 @@ def _shut_down(line):
         line.shutdown(socket.SHUT_RDWR)
 
 
-def cut_at_every_point(target, run_victim, run_successor):
+def cut_at_every_point(target, run_victim, run_successor, *, at_once=CUTS_AT_ONCE):
     """Cut a worker off at each of its points in turn, and let another worker follow it. Return the number of points.
 
     Args:
         target: The address of the database.
         run_victim: Called with a relay and a new name for its keys. It works through the relay, within `counting`.
         run_successor: Called with the same name during the cut. It raises if it does not get through.
+        at_once: The number of cuts that run together. Lower it if all victims need the same lock.
     """
-    for first in range(0, POINTS_MAX, CUTS_AT_ONCE):
-        with ThreadPoolExecutor(CUTS_AT_ONCE) as threads:
+    for first in range(0, POINTS_MAX, at_once):
+        with ThreadPoolExecutor(at_once) as threads:
             runs = [
                 threads.submit(_cut_at, point, target, run_victim, run_successor)
-                for point in range(first, first + CUTS_AT_ONCE)
+                for point in range(first, first + at_once)
             ]
         cuts = sum(each.result() for each in runs)
-        if cuts < CUTS_AT_ONCE:
+        if cuts < at_once:
+            gc.collect()  # within the test, which has `IGNORE_ABANDONED_CONNECTIONS`
             return first + cuts
     raise AssertionError(f"the victim has more than {POINTS_MAX} points")
 

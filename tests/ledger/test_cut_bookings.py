@@ -6,7 +6,15 @@ import pytest
 from sqlalchemy import create_engine, text
 
 from holdfast_ledger import Ledger
-from kit.cutting import POSTGRES_ROUTES, ROUTES, cut_at_every_point, open_route
+from kit.cutting import (
+    IGNORE_ABANDONED_CONNECTIONS,
+    POSTGRES_ROUTES,
+    ROUTES,
+    cut_at_every_point,
+    open_route,
+)
+
+pytestmark = IGNORE_ABANDONED_CONNECTIONS
 
 VICTIM_WAIT_MS = 1_000
 PATIENCE_MS = 25_000
@@ -102,13 +110,13 @@ def test_ledger_with_the_applications_engine_blocks_nobody_either(postgres_addre
 def test_another_worker_books_wherever_the_creation_of_the_tables_is_cut(postgres_address):
     def run_victim(relay, schema):
         with relay.counting():
-            Ledger(f"{relay.url}?schema={schema}", lock_wait_ms=VICTIM_WAIT_MS).close()
+            Ledger(f"{relay.url}?schema={schema}", lock_wait_ms=VICTIM_WAIT_MS // 2).close()
 
     def run_successor(schema):
         with Ledger(f"{postgres_address}?schema={schema}", lock_wait_ms=PATIENCE_MS) as ledger:
             capture(ledger, "p", SUCCESSOR)
 
-    assert cut_at_every_point(postgres_address, run_victim, run_successor) >= 20
+    assert cut_at_every_point(postgres_address, run_victim, run_successor, at_once=1) >= 20
 
 
 def test_next_holder_books_while_a_large_response_is_not_read(postgres_address):

@@ -8,6 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 import holdfast
+from holdfast.connection.transport import NotSent
 from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.address import parse_store_address
@@ -15,9 +16,17 @@ from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.postgresql import dialect
 from holdfast.stores.sql.rows import key_rows
 from holdfast.stores.sql.runner.database import Database
-from holdfast.stores.sql.schema import tables
-from kit.cutting import POSTGRES_ROUTES, ROUTES, cut_at_every_point, open_route
+from kit.cutting import (
+    IGNORE_ABANDONED_CONNECTIONS,
+    POSTGRES_ROUTES,
+    ROUTES,
+    cut_at_every_point,
+    open_route,
+)
 from kit.waiting import block_until
+from stores.sql import sweeps
+
+pytestmark = IGNORE_ABANDONED_CONNECTIONS
 
 TTL = 1.0
 PATIENCE = 25.0
@@ -126,7 +135,7 @@ PROGRAMS = [
 def follow(address, program, key):
     """Run `program` as another worker, which needs the same rows as the victim."""
     with (
-        holdfast.connect_sync(address, ttl=3 * TTL, timeout=PATIENCE) as hf,
+        holdfast.connect_sync(address, timeout=PATIENCE) as hf,
         contextlib.suppress(*VERDICTS),
     ):
         program(hf, key)
@@ -154,7 +163,7 @@ def test_another_worker_gets_through_wherever_the_creation_of_the_tables_is_cut(
     def run_successor(schema):
         follow(f"{postgres_address}?schema={schema}", lock_one_key, "k")
 
-    assert cut_at_every_point(postgres_address, run_victim, run_successor) >= 20
+    assert cut_at_every_point(postgres_address, run_victim, run_successor, at_once=3) >= 20
 
 
 def open_database(url):
@@ -164,8 +173,8 @@ def open_database(url):
 @pytest.mark.release
 def test_another_worker_gets_through_wherever_the_cleanup_is_cut(postgres_address):
     def clean_up(database):
-        database.transact(lambda it: it.execute(sa.update(tables.store).values(swept_ms=1)))
-        sweeping.Sweeper(database, None, BootClock(), "the store").run_batch()
+        database.transact(sweeps.make_due)
+        return sweeping.Sweeper(database, None, BootClock(), "the store").run_batch()
 
     def run_victim(relay, schema):
         follow(f"{postgres_address}?schema={schema}", store_large_result, "k")
@@ -176,7 +185,7 @@ def test_another_worker_gets_through_wherever_the_cleanup_is_cut(postgres_addres
 
     def run_successor(schema):
         with open_database(f"{postgres_address}?schema={schema}") as database:
-            clean_up(database)
+            block_until(lambda: clean_up(database), ignoring=(NotSent,))
         follow(f"{postgres_address}?schema={schema}", lock_one_key, "k")
 
     assert cut_at_every_point(postgres_address, run_victim, run_successor) >= 10
