@@ -155,7 +155,11 @@ def test_another_worker_gets_through_wherever_a_call_is_cut(address, program):
 
 
 @pytest.mark.release
-def test_another_worker_gets_through_wherever_the_creation_of_the_tables_is_cut(postgres_address):
+def test_another_worker_gets_through_wherever_the_creation_of_the_tables_is_cut(
+    postgres_address, monkeypatch
+):
+    monkeypatch.setitem(dialect.TIMEOUTS, "idle_in_transaction_session_timeout", 0.5)
+
     def run_victim(relay, schema):
         with holdfast.connect_sync(f"{relay.url}?schema={schema}", ttl=TTL) as hf, relay.counting():
             lock_one_key(hf, "k")
