@@ -193,6 +193,17 @@ def test_application_that_removes_the_statements_of_a_shared_pool_causes_few_err
     assert 1 <= count_misses(postgres_server) - before <= 4
 
 
+def test_connections_of_a_client_share_their_preparations_only_behind_a_pooler():
+    for is_pooled in (True, False):
+        switch = preparing.PreparingSwitch()
+        first, second = (
+            preparing.PreparedStatements(switch, bytes, is_pooled=is_pooled) for _ in range(2)
+        )
+        for _ in range(preparing.POOLED_PREPARATIONS):
+            first.note_success(["SELECT 1"])
+        assert second.needs_preparation("SELECT 1") != is_pooled
+
+
 def test_backoff_grows_with_each_early_miss_up_to_its_limit_and_ends_with_a_rare_one():
     switch, lengths = preparing.PreparingSwitch(), []
     for plain_trips in (0, 0, 0, 0, 0, 0, preparing.RARE_MISS_TRIPS, 0):

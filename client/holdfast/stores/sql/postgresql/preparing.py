@@ -84,11 +84,13 @@ _LIST_PROBES: Final = (
 
 
 class PreparingSwitch:
-    """What the connections of one client have learned from failed prepared statements."""
+    """What the connections of one client have learned about prepared statements. A lost update of a count costs only time."""
 
     def __init__(self) -> None:
         self.is_on = True
         self.misses = 0
+        self.pooled_counts: dict[str, int] = {}
+        """The successful preparations behind a pooler since the last miss. All connections lead to the same server connections."""
         self.pooled_preparations = POOLED_PREPARATIONS
         self.plain_trips = 0
         """The round trips without a preparation since the last miss."""
@@ -114,6 +116,7 @@ class PreparingSwitch:
             self.pooled_preparations = min(longer, POOLED_PREPARATIONS_MAX)
         self.plain_trips = 0
         self.misses += 1
+        self.pooled_counts.clear()
 
 
 class PreparedStatements:
@@ -125,7 +128,8 @@ class PreparedStatements:
         self._switch = switch
         self._quote = quote
         self._is_pooled = is_pooled
-        self._preparations: dict[str, int] = {}
+        self._admitted: set[str] = set()
+        self._counts = switch.pooled_counts if is_pooled else {}
         """How many preparations have succeeded since the client's last miss, by the statement's text."""
         self._misses = switch.misses
 
@@ -134,16 +138,16 @@ class PreparedStatements:
         if not self._switch.is_on:
             return False
         if self._misses != self._switch.misses:
-            self._preparations = dict.fromkeys(self._preparations, 0)
+            self._counts.clear()
             self._misses = self._switch.misses
-        if len(self._preparations) < PREPARED_STATEMENTS_MAX:
-            self._preparations.setdefault(text, 0)
-        return text in self._preparations
+        if len(self._admitted) < PREPARED_STATEMENTS_MAX:
+            self._admitted.add(text)
+        return text in self._admitted
 
     def needs_preparation(self, text: str) -> bool:
         """Return whether the server's connection is likely to lack an admitted statement."""
         needed = self._switch.pooled_preparations if self._is_pooled else 1
-        return self._preparations[text] < needed
+        return self._counts.get(text, 0) < needed
 
     def build_preparation(self, text: str) -> bytes:
         """Return the SQL that prepares the statement `text`, unless the server's connection has it."""
@@ -160,7 +164,7 @@ class PreparedStatements:
         if not prepared:
             self._switch.plain_trips += 1
         for text in prepared:
-            self._preparations[text] += 1
+            self._counts[text] = self._counts.get(text, 0) + 1
 
 
 @functools.lru_cache(COMPILED_STATEMENTS_MAX)
