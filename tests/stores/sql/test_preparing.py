@@ -24,6 +24,8 @@ NOTES = sa.Table("notes", sa.MetaData(), sa.Column("text", sa.Text, unique=True)
 ADD_NOTE = sa.insert(NOTES).values(text=sa.bindparam("text"))
 READ_NOTES = sa.select(NOTES).order_by("text")
 ONE, TWO = sa.select(sa.literal_column("1")), sa.select(sa.literal_column("2"))
+MISSES_MAX = 20
+"""Enough for each statement of a lock cycle to back off beyond a test's cycles."""
 
 
 @pytest.fixture
@@ -171,13 +173,13 @@ def test_transaction_on_a_server_connection_without_its_statement_takes_effect_o
 def test_pooler_that_resets_its_server_connections_causes_few_errors_and_no_failure(
     start_pooler, postgres_server, postgres_url
 ):
-    pooler, cycles = start_pooler(), 5 * preparing.POOLED_PREPARATIONS
+    pooler, cycles = start_pooler(), 400
     pooler.change_setting("server_reset_query_always", 1)
     before = count_misses(postgres_server)
     with holdfast.connect_sync(pooler.redirect(postgres_url), ttl=3600) as hf:
         tokens = [cycle(hf) for _ in range(cycles)]
     assert tokens == sorted(set(tokens))
-    assert 1 <= count_misses(postgres_server) - before <= 3
+    assert 1 <= count_misses(postgres_server) - before <= MISSES_MAX
 
 
 def test_application_that_removes_the_statements_of_a_shared_pool_causes_few_errors(
@@ -190,7 +192,7 @@ def test_application_that_removes_the_statements_of_a_shared_pool_causes_few_err
             for _ in range(4):
                 cycle(hf)
             query(url, "DEALLOCATE ALL")  # psycopg does that at a rollback
-    assert 1 <= count_misses(postgres_server) - before <= 4
+    assert 1 <= count_misses(postgres_server) - before <= MISSES_MAX
 
 
 def test_connections_of_a_client_share_their_preparations_only_behind_a_pooler():
@@ -204,13 +206,33 @@ def test_connections_of_a_client_share_their_preparations_only_behind_a_pooler()
         assert second.needs_preparation("SELECT 1") != is_pooled
 
 
-def test_backoff_grows_with_each_early_miss_up_to_its_limit_and_ends_with_a_rare_one():
+def count_preparations(switch, text):
+    for count in range(preparing.POOLED_PREPARATIONS_MAX + 1):
+        if not switch.is_preparation_due(text):
+            return count
+        switch.note_success([text])
+    raise AssertionError("the preparations do not end")
+
+
+def test_backoff_of_a_statement_grows_with_each_early_miss_and_ends_with_a_rare_one():
     switch, lengths = preparing.PreparingSwitch(), []
+    assert count_preparations(switch, "other") == preparing.POOLED_PREPARATIONS
     for plain_trips in (0, 0, 0, 0, 0, 0, preparing.RARE_MISS_TRIPS, 0):
-        switch.plain_trips += plain_trips
-        assert switch.note_failure("26000", "", "")
-        lengths.append(switch.pooled_preparations)
-    assert lengths == [80, 320, 1_280, 5_120, 20_000, 20_000, 20, 80]
+        for _ in range(plain_trips):
+            switch.note_success([])
+        assert switch.note_failure("missed", "26000", "", "")
+        lengths.append(count_preparations(switch, "missed"))
+        assert count_preparations(switch, "other") == preparing.PREPARATIONS_AFTER_MISS
+    assert lengths == [80, 320, 1_280, 5_120, 20_000, 20_000, 80, 320]
+
+
+def test_direct_connection_prepares_again_after_its_statements_were_removed(
+    open_database, postgres_url
+):
+    database = open_database(postgres_url)
+    assert [read(database, ONE), read(database, TWO)] == [[1], [2]]
+    database.transact(lambda it: it.exec_driver_sql("DEALLOCATE ALL").close())
+    assert [read(database, ONE), read(database, TWO)] == [[1], [2]]
 
 
 def test_full_server_connection_keeps_its_statements_and_a_further_client_prepares_none(

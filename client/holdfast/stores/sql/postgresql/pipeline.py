@@ -257,7 +257,8 @@ class LibpqPipeline:
         return None
 
     def _describe_failure(self, statement: Compiled, result: PGresult) -> _Failure:
-        is_caused_by_preparing = self._switch.note_failure(
+        is_caused_by_preparing = self._prepared is not None and self._prepared.note_failure(
+            statement.text,
             _read_error_field(result, pq.DiagnosticField.SQLSTATE),
             _read_error_field(result, pq.DiagnosticField.SOURCE_FUNCTION),
             _read_error_field(result, pq.DiagnosticField.MESSAGE_PRIMARY),

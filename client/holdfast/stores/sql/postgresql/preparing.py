@@ -9,10 +9,10 @@ prepared statements of each server connection, and cannot know which of them it 
 
     time 0   a client sends the preparation with its first `POOLED_PREPARATIONS` uses, and so reaches the busy server connections
     time 1   the pooler opens another one. There, EXECUTE fails, which rolls the transaction back. This is a *miss*
-    time 2   the client repeats the transaction, and begins again as at time 0
+    time 2   the client repeats the transaction. All statements get a few preparations, and the missed one gets many
 
 Each miss is an error in the server's log. If the pooler or an application keeps removing statements, as psycopg does at a rollback,
-the client therefore sends the preparations for longer after each miss.
+a statement therefore keeps its preparation for longer after each of its misses.
 
 Invariants:
 * A name is a hash of the statement's text, and reaches the server unchanged. So no other statement can run in its place.
@@ -44,6 +44,8 @@ Making room for another one would not help: the clients of many stores would kee
 """
 POOLED_PREPARATIONS: Final = 20
 """The number of round trips in which a statement has its preparation behind a pooler. That costs about as much as the statement."""
+PREPARATIONS_AFTER_MISS: Final = 3
+"""The same after another statement has missed. The repeated transaction uses one of them."""
 BACKOFF_FACTOR: Final = 4
 POOLED_PREPARATIONS_MAX: Final = 20_000
 RARE_MISS_TRIPS: Final = 1_000
@@ -88,17 +90,28 @@ class PreparingSwitch:
 
     def __init__(self) -> None:
         self.is_on = True
-        self.misses = 0
-        self.pooled_counts: dict[str, int] = {}
-        """The successful preparations behind a pooler since the last miss. All connections lead to the same server connections."""
-        self.pooled_preparations = POOLED_PREPARATIONS
-        self.plain_trips = 0
+        self._due: dict[str, int] = {}
+        """How many further uses of each statement get a preparation behind a pooler, whichever connection sends them."""
+        self._backoffs: dict[str, int] = {}
+        """The number of preparations that each statement got for its last miss."""
+        self._plain_trips = 0
         """The round trips without a preparation since the last miss."""
 
-    def note_failure(self, state: str, function: str, message: str) -> bool:
-        """Learn from an error with this SQLSTATE, source function and message. Return whether preparing has caused it."""
+    def is_preparation_due(self, text: str) -> bool:
+        """Return whether the next use of the statement `text` behind a pooler is to have a preparation."""
+        return self._due.get(text, POOLED_PREPARATIONS) > 0
+
+    def note_success(self, prepared: Collection[str]) -> None:
+        """Record that a round trip has succeeded, which had the preparations of the statements `prepared`."""
+        if not prepared:
+            self._plain_trips += 1
+        for text in prepared:
+            self._due[text] = self._due.get(text, POOLED_PREPARATIONS) - 1
+
+    def note_failure(self, text: str, state: str, function: str, message: str) -> bool:
+        """Learn from an error of the statement `text`, and return whether preparing has caused it. `state` is its SQLSTATE."""
         if state == _UNKNOWN_NAME:
-            self._note_miss()
+            self._note_miss(text)
             return True
         lacks_language = state in _UNUSABLE_LANGUAGE_STATES and _UNUSABLE_LANGUAGE in message
         if not lacks_language and (state, function) != _CHANGED_COLUMNS and message != _NO_ROOM:
@@ -108,15 +121,14 @@ class PreparingSwitch:
             log.info("this client no longer prepares its statements: %s", message)
         return True
 
-    def _note_miss(self) -> None:
-        if self.plain_trips >= RARE_MISS_TRIPS:
-            self.pooled_preparations = POOLED_PREPARATIONS
-        else:
-            longer = self.pooled_preparations * BACKOFF_FACTOR
-            self.pooled_preparations = min(longer, POOLED_PREPARATIONS_MAX)
-        self.plain_trips = 0
-        self.misses += 1
-        self.pooled_counts.clear()
+    def _note_miss(self, text: str) -> None:
+        if self._plain_trips >= RARE_MISS_TRIPS:
+            self._backoffs.clear()
+        self._plain_trips = 0
+        for other, due in self._due.copy().items():
+            self._due[other] = max(due, PREPARATIONS_AFTER_MISS)
+        backoff = self._backoffs.get(text, POOLED_PREPARATIONS) * BACKOFF_FACTOR
+        self._due[text] = self._backoffs[text] = min(backoff, POOLED_PREPARATIONS_MAX)
 
 
 class PreparedStatements:
@@ -129,25 +141,22 @@ class PreparedStatements:
         self._quote = quote
         self._is_pooled = is_pooled
         self._admitted: set[str] = set()
-        self._counts = switch.pooled_counts if is_pooled else {}
-        """How many preparations have succeeded since the client's last miss, by the statement's text."""
-        self._misses = switch.misses
+        self._sent: set[str] = set()
+        """The statements whose preparation has succeeded. Without a pooler, the server's connection has them."""
 
     def admit(self, text: str) -> bool:
         """Return whether the statement `text` is to run as a prepared one. If so, it counts against the connection's limit."""
         if not self._switch.is_on:
             return False
-        if self._misses != self._switch.misses:
-            self._counts.clear()
-            self._misses = self._switch.misses
         if len(self._admitted) < PREPARED_STATEMENTS_MAX:
             self._admitted.add(text)
         return text in self._admitted
 
     def needs_preparation(self, text: str) -> bool:
         """Return whether the server's connection is likely to lack an admitted statement."""
-        needed = self._switch.pooled_preparations if self._is_pooled else 1
-        return self._counts.get(text, 0) < needed
+        if self._is_pooled:
+            return self._switch.is_preparation_due(text)
+        return text not in self._sent
 
     def build_preparation(self, text: str) -> bytes:
         """Return the SQL that prepares the statement `text`, unless the server's connection has it."""
@@ -161,10 +170,17 @@ class PreparedStatements:
 
     def note_success(self, prepared: Collection[str]) -> None:
         """Record that a round trip has succeeded, which had the preparations of the statements `prepared`."""
-        if not prepared:
-            self._switch.plain_trips += 1
-        for text in prepared:
-            self._counts[text] = self._counts.get(text, 0) + 1
+        if self._is_pooled:
+            self._switch.note_success(prepared)
+        else:
+            self._sent.update(prepared)
+
+    def note_failure(self, text: str, state: str, function: str, message: str) -> bool:
+        """Do what `PreparingSwitch.note_failure` does, and stop relying on this connection's statements if it returns True."""
+        is_caused_by_preparing = self._switch.note_failure(text, state, function, message)
+        if is_caused_by_preparing:
+            self._sent.clear()
+        return is_caused_by_preparing
 
 
 @functools.lru_cache(COMPILED_STATEMENTS_MAX)
