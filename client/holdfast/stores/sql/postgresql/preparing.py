@@ -38,16 +38,18 @@ if TYPE_CHECKING:
 PREPARED_STATEMENTS_MAX: Final = 100
 """The maximum number of prepared statements per connection. A statement with a list of keys counts once for each list length."""
 SHARED_STATEMENTS_MAX: Final = 1_000
-"""The same for all clients together on a server connection of a pooler. A statement takes about 40 KiB there.
+"""The maximum number of prepared statements of all clients on one server connection of a pooler. Each takes about 40 KiB.
 
 Making room for another one would not help: the clients of many stores would keep removing each other's statements.
 """
 POOLED_PREPARATIONS: Final = 20
 """The number of round trips in which a statement has its preparation behind a pooler. That costs about as much as the statement."""
 PREPARATIONS_AFTER_MISS: Final = 3
-"""The same after another statement has missed. The repeated transaction uses one of them."""
+"""The least number of preparations that every statement gets after a miss. The repeated transaction uses one of them."""
 BACKOFF_FACTOR: Final = 4
+"""The factor by which each miss of a statement raises the number of its preparations."""
 POOLED_PREPARATIONS_MAX: Final = 20_000
+"""The most preparations for one miss, so that a client becomes fast again once its statements are no longer removed."""
 RARE_MISS_TRIPS: Final = 1_000
 """A miss after this many round trips without a preparation is normal for a pool, and ends the backoff."""
 
