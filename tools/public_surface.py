@@ -170,11 +170,6 @@ def _own(value: type) -> list[type]:
     return [each for each in value.__mro__ if each.__module__.startswith("holdfast")]
 
 
-def _is_refusal(member: object) -> bool:
-    """Return whether `member` only refuses a statement. Its name depends on the Python version, and no program can rely on it."""
-    return type(member).__module__ == "holdfast.runtime.wrong_syntax"
-
-
 def _members(value: type) -> dict[str, Need]:
     """Return the attributes and methods of a class, and its base classes, on which `except` and `isinstance` depend."""
     known = [*_own(value)[1:], *(each for each in value.__mro__ if each.__module__ == "builtins")]
@@ -185,7 +180,7 @@ def _members(value: type) -> dict[str, Need]:
     }
     for each in _own(value):
         for name in (*vars(each), *getattr(each, "__annotations__", {})):
-            if not name.startswith("_") or (name in ENTERED and not _is_refusal(vars(each)[name])):
+            if not name.startswith("_") or name in ENTERED:
                 members[name] = "there"
     return members
 

@@ -58,7 +58,6 @@ from holdfast.runtime.mistakes import (
     detect_unawaited_calls,
     refuse_plain_with,
 )
-from holdfast.runtime.wrong_syntax import RefusesAwait
 from holdfast.sessions.evidence import record_call
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.holds import HoldRegistry, log_nothing_released
@@ -157,7 +156,7 @@ def connect(
 
 
 @detect_unawaited_calls
-class AsyncClient(ClusterCalls, RefusesAwait):
+class AsyncClient(ClusterCalls):
     """An asynchronous lock client, created by `connect`. Any number of tasks and event loops may share it."""
 
     def __init__(

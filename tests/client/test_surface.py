@@ -54,11 +54,3 @@ def test_api_check_accepts_renamed_but_not_removed_variadic_parameters() -> None
     old = changed(**{"*args": "optional", "**kwargs": "optional"})
     assert broken(old, changed(**{"*more": "optional", "**options": "optional"})) == []
     assert broken(old, changed(**{"*args": "optional"})) == ["python: connect(): **kwargs: gone"]
-
-
-@pytest.mark.slow
-def test_surface_omits_the_methods_that_only_refuse_a_statement() -> None:
-    """Those differ between Python versions, so a record that lists them would be valid on some versions only."""
-    members = surface()["python"]["holdfast.BlockingLock"]
-    assert "__enter__" in members
-    assert "__aenter__" not in members

@@ -67,7 +67,6 @@ from holdfast.runtime.functions import (
 from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
-from holdfast.runtime.wrong_syntax import RefusesAwait, refuse_async_with
 from holdfast.sessions import holds
 from holdfast.sessions.evidence import record_call, record_release, remember_request
 from holdfast.sessions.hold import MANUAL, ClientHold
@@ -129,8 +128,7 @@ def connect_sync(
     )
 
 
-@refuse_async_with("client")
-class Client(BlockingClusterCalls, RefusesAwait):
+class Client(BlockingClusterCalls):
     """A thread-safe, fork-safe blocking lock client. Create one with `connect_sync`."""
 
     def __init__(self, settings: Settings, ports: Callable[[], Ports] = Ports) -> None:

@@ -16,7 +16,6 @@ from holdfast.grant import hold_of
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.mistakes import AlwaysTrue
-from holdfast.runtime.wrong_syntax import refuse_async_with
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -76,7 +75,6 @@ class BlockingElection(AlwaysTrue):
         )
 
 
-@refuse_async_with("campaign")
 class BlockingCampaign(AlwaysTrue):
     """A context manager that waits for leadership on entry and resigns on exit."""
 

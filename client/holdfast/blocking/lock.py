@@ -14,7 +14,6 @@ from holdfast.lock import Lock, LockEntry, SharableLock
 from holdfast.options import Inherited, override_wait
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
-from holdfast.runtime.wrong_syntax import refuse_async_with
 
 if TYPE_CHECKING:
     from holdfast.blocking.driver import BlockingDriver
@@ -40,7 +39,6 @@ def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, Threa
     return client._ensure_loop_thread().driver, client._thread_holder()  # noqa: SLF001 - the client's interface for its locks
 
 
-@refuse_async_with("lock")
 @share_docstring(Lock)
 class BlockingLock(SharableLock, Generic[G]):
     """A lock for `with`, created by `Client.lock`."""

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from holdfast.blocking.iterating import SerialCalls
 from holdfast.runtime import forks
 from holdfast.runtime.docstrings import share_docstring
-from holdfast.runtime.wrong_syntax import refuse_async_with
 from holdfast.watch import Watch
 
 if TYPE_CHECKING:
@@ -18,7 +17,6 @@ if TYPE_CHECKING:
     from holdfast.watch import Event
 
 
-@refuse_async_with("watch")
 @share_docstring(Watch)
 class BlockingWatch:
     """An iterator of lock events, created by `Client.watch`. Only one thread may read at a time."""

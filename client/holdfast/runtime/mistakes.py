@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
 
 from holdfast.runtime.functions import FunctionProxy, package_of
 from holdfast.runtime.logs import log
-from holdfast.runtime.wrong_syntax import refuse_statement
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -90,10 +89,6 @@ class ActsWhenUsed(AlwaysTrue):
             )
 
 
-@refuse_statement("with", "this is a decorator: for a block, write `with client.lock(key):`")
-@refuse_statement(
-    "async with", "this is a decorator: for a block, write `async with client.lock(key):`"
-)
 class LockDecorator(ActsWhenUsed):
     """The decorator that `locked` and `once` return. It warns if it is mistaken for an acquire."""
 

@@ -1,12 +1,15 @@
-"""Tests that a client or lock in the wrong kind of statement names the remedy, and that programs still recognize what it is."""
+"""Tests that clients and locks are plain Python objects, which programs can recognize and derive from."""
 
+import functools
 import inspect
 import pickle
+from abc import ABCMeta
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack
 from typing import Protocol
 from unittest.mock import create_autospec
 
 import pytest
+import typing_extensions
 from fastapi import Depends, FastAPI
 from fastapi.testclient import TestClient
 
@@ -36,14 +39,6 @@ async def either(request):
         await client.aclose()
     else:
         client.close()
-
-
-@pytest.mark.parametrize("kind", BLOCKING)
-async def test_async_with_on_a_blocking_object_names_both_remedies(hf, kind):
-    with pytest.raises(TypeError, match=r"is blocking: write `with`, or .* holdfast.connect for"):
-        async with BLOCKING[kind](hf):
-            pytest.fail("entered")
-    assert not hf.is_locked("k")
 
 
 @pytest.mark.parametrize("kind", BLOCKING)
@@ -79,17 +74,11 @@ def test_program_that_accepts_a_lock_or_its_factory_gets_the_lock(hf):
         assert grant.key == "k"
 
 
-async def test_decorator_as_a_context_manager_names_lock(either):
-    with pytest.raises(TypeError, match=r"`with client.lock\(key\)"), either.locked("k"):
-        pytest.fail("entered")
-    with pytest.raises(TypeError, match=r"`async with client.lock\(key\)"):
-        async with either.locked("k"):
-            pytest.fail("entered")
+async def test_resolver_that_awaits_whatever_has_await_can_return_a_client(either):
+    async def resolve(result):  # as graphql-core treats the result of each resolver
+        return await result if hasattr(result, "__await__") else result
 
-
-async def test_awaited_client_names_the_remedy(either):
-    with pytest.raises(TypeError, match=r"remove `await`.*async with holdfast.connect"):
-        await either
+    assert await resolve(either) is either
 
 
 async def test_client_and_its_mock_are_not_taken_for_awaitables(either):
@@ -99,8 +88,11 @@ async def test_client_and_its_mock_are_not_taken_for_awaitables(either):
 
 
 @pytest.mark.parametrize("client_class", [holdfast.Client, holdfast.AsyncClient])
-def test_subclass_of_a_client_may_also_inherit_a_protocol(client_class):
-    class Locking(Protocol):
+@pytest.mark.parametrize(
+    "protocol", [Protocol, typing_extensions.Protocol], ids=["typing", "typing_extensions"]
+)
+def test_subclass_of_a_client_may_also_inherit_a_protocol(client_class, protocol):
+    class Locking(protocol):
         def acquire_lock(self, key): ...
 
     class Double(client_class, Locking):
@@ -111,3 +103,18 @@ def test_subclass_of_a_client_may_also_inherit_a_protocol(client_class):
     assert not isinstance(object(), client_class)
     assert not issubclass(int, client_class)
     assert not inspect.isawaitable(Double())
+
+
+@pytest.mark.parametrize("client_class", [holdfast.Client, holdfast.AsyncClient])
+def test_subclass_of_a_client_may_have_its_own_metaclass(client_class):
+    class Singleton(ABCMeta):
+        @functools.cache  # noqa: B019 - one instance for each class
+        def __call__(cls):
+            return super().__call__()
+
+    class Locks(client_class, metaclass=Singleton):
+        def __init__(self):
+            pass
+
+    assert Locks() is Locks()
+    assert isinstance(Locks(), client_class)
