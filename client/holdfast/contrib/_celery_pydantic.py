@@ -183,6 +183,9 @@ def _copy_data(value: Any) -> Any:
 def _refuse_generated_default(value: Any, attributes: list[str], path: str) -> None:
     """Raise `ValueError` if a key template reads a pydantic field filled by a default factory, which may differ per delivery."""
     for attribute in attributes:
+        if isinstance(value, dict):
+            value = value.get(attribute)
+            continue
         if not is_model(type(value)):
             return
         info = type(value).model_fields.get(attribute)

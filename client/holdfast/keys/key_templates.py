@@ -2,14 +2,14 @@
 
 Templates are checked at decoration, so a misspelled argument fails at import. Only `locked` also reads a placeholder from
 `**kwargs`, which is checked at each call. An argument value is refused if unrelated calls would share a key (None, an empty
-string), or if the key would differ between processes. `key_values.py` has further checks.
+string), or if the key would differ between processes. `key_values.py` has further checks, and `key_twins.py` warns of equal
+values that give different keys.
 """
 
 from __future__ import annotations
 
 import enum
 import functools
-import operator
 import re
 import string
 import sys
@@ -18,11 +18,14 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.keys.key_paths import read_path
+from holdfast.keys.key_twins import TYPES_WITHOUT_TWINS, warn_of_twin
 from holdfast.keys.key_validation import invalid_key_reason
 from holdfast.keys.key_values import unstable_text_reason
 from holdfast.runtime.functions import function_name, signature_of
 
 if TYPE_CHECKING:
+    import inspect
     from collections.abc import Callable, Sequence
 
 _FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
@@ -50,9 +53,13 @@ class KeyTemplates:
         *,
         reads_kwargs: bool = False,
     ) -> None:
-        """Parse the templates. With `reads_kwargs`, a placeholder that names no parameter is read from `**kwargs`."""
+        """Parse the templates. With `reads_kwargs`, a placeholder that names no parameter is read from `**kwargs`.
+
+        Only the templates of a plain lock, which render with `str`, warn of equal values with different texts.
+        """
         self._to_text = to_text
         self._name = function_name(function)
+        self._module = getattr(function, "__module__", None)
         self._signature = signature_of(function)
         parameters = self._signature.parameters
         is_simple = all(each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters.values())
@@ -82,13 +89,14 @@ class KeyTemplates:
         return bound.arguments
 
     def render_keys(self, arguments: dict[str, Any]) -> list[str]:
-        """Return one key for each template."""
-        keys = []
+        """Return the keys in the order of their templates. A key that several templates give is listed once."""
+        keys: list[str] = []
         for template in self._templates:
             key = ""
             for text, path in template:
                 key += text if path is None else text + self._render_placeholder(path, arguments)
-            keys.append(key)
+            if key not in keys:
+                keys.append(key)
         return keys
 
     def render_values(self, arguments: dict[str, Any]) -> list[str]:
@@ -159,7 +167,7 @@ class KeyTemplates:
                 )
             if not _FIELD.fullmatch(path):
                 raise ValueError(
-                    f"{template!r}: {{{path}}} must be an argument's name, optionally followed by dotted attributes"
+                    f"{template!r}: {{{path}}} must be an argument's name, optionally followed by dotted attributes or items"
                 )
             self._check_placeholder_name(template, path.partition(".")[0])
             pieces.append((text, path))
@@ -194,7 +202,7 @@ class KeyTemplates:
         if type(value) is ConvertedArgument:
             value = value.converted if attributes else value.sent
         if attributes:
-            value = operator.attrgetter(attributes)(value)
+            value = read_path(value, path)
         if type(value) is str and value and invalid_key_reason(value) is None:
             return value
         kind = value.__class__  # for a lazy object or a proxy, the class of what it stands for
@@ -217,7 +225,29 @@ class KeyTemplates:
             raise ValueError(f"{path} is empty: every such call would share one lock")
         if (why_not := invalid_key_reason(text)) is not None:
             raise ValueError(f"{path} {why_not}")
+        if type(value) not in TYPES_WITHOUT_TWINS and self._may_meet_twin(path, value):
+            warn_of_twin(f"{self._module}.{self._name}", path, value, text)
         return text
+
+    def _may_meet_twin(self, path: str, value: object) -> bool:
+        """Return whether another call might render a value that equals `value` differently."""
+        if self._to_text is not str:
+            return False
+        # A bool in a field, in an item or in a declared flag is never 0 or 1 in another call.
+        is_flag = type(value) is bool and ("." in path or path in self._flag_names)
+        return not is_flag
+
+    @functools.cached_property
+    def _flag_names(self) -> set[str]:
+        return {name for name, each in self._signature.parameters.items() if _is_flag(each)}
+
+
+def _is_flag(parameter: inspect.Parameter) -> bool:
+    """Return whether the annotation of `parameter`, or else its default, says that it takes a bool and no number."""
+    if parameter.annotation is parameter.empty:
+        return type(parameter.default) is bool
+    names = set(re.findall(r"\w+", str(parameter.annotation)))
+    return "bool" in names and names.isdisjoint({"int", "float"})
 
 
 def canonical_key_text(value: object) -> str:

@@ -53,12 +53,12 @@ def unstable_text_reason(value: object, text: str) -> str | None:
     if issubclass(kind, Number) and not issubclass(kind, Enum):
         return None
     strings = [str.__str__(value)] if issubclass(type(value), str) else []
-    for part in _list_parts(value, kind):
+    for part in list_parts(value, kind):
         if type(part) is str:
             strings.append(part)
         elif type(part) not in _STABLE_TYPES:
             fault = _find_fault(part, type(part), text)
-            if fault is _ADDRESS or (fault is not None and _is_shown(part, text)):
+            if fault is _ADDRESS or (fault is not None and is_shown(part, text)):
                 return f"contains {fault}"
     for pattern, fault in _TELLTALES:
         for found in pattern.findall(text):
@@ -105,7 +105,7 @@ def _is_unsaved_model(value: Any, kind: type) -> bool:
     return False
 
 
-def _list_parts(value: Any, kind: type) -> list[Any]:
+def list_parts(value: Any, kind: type) -> list[Any]:
     """Return the objects nested in `value`, in breadth-first order, without running any of their code."""
     found = [(value, 0)]
     if kind is not type(value) and issubclass(kind, _CONTAINERS):  # behind a proxy
@@ -131,7 +131,7 @@ def _list_parts(value: Any, kind: type) -> list[Any]:
     return [part for part, _ in found[1:]]
 
 
-def _is_shown(part: object, text: str) -> bool:
+def is_shown(part: object, text: str) -> bool:
     """Return whether `str(part)` or `repr(part)` appears in `text` as a whole word."""
     try:
         forms = {str(part), repr(part)} - {""}

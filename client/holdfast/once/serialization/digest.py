@@ -10,7 +10,6 @@ import hashlib
 import inspect
 import itertools
 import math
-import operator
 from collections.abc import Callable, Mapping, Sequence, Set
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal
@@ -21,6 +20,7 @@ from types import MappingProxyType
 from typing import Any, Final
 from uuid import UUID
 
+from holdfast.keys.key_paths import read_path
 from holdfast.keys.key_templates import ConvertedArgument
 from holdfast.once.serialization.record_classes import field_values_by_name
 from holdfast.runtime.functions import signature_of
@@ -85,7 +85,7 @@ class ArgumentHasher:
             parameter = parameters[name]
             if isinstance(function, partial) and name in function.keywords:
                 parameter = parameter.replace(default=parameter.empty)  # an argument, not a default
-            getter = operator.attrgetter(attributes) if attributes else None
+            getter = partial(read_path, path=path) if attributes else None
             omitted = None if attributes else _encode_parameter_default(parameter)
             self._paths.append((path, name, getter, parameter.default, omitted))
         self.compares_nothing: bool = not self._paths
