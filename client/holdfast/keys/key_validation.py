@@ -39,7 +39,7 @@ def invalid_key_reason(text: str) -> str | None:
 
 
 def to_key_tuple(keys: str | Sequence[str]) -> tuple[str, ...]:
-    """Return one or more keys as a tuple; raise `ValueError` if there are none, and `TypeError` for a non-string."""
+    """Return the distinct keys in their order; raise `ValueError` if there are none, and `TypeError` for a non-string."""
     if isinstance(keys, str):
         return (keys,)
     several: object = keys
@@ -50,7 +50,7 @@ def to_key_tuple(keys: str | Sequence[str]) -> tuple[str, ...]:
         check_key(each)
     if not found:
         raise ValueError("no key was given; pass at least one key to lock")
-    return found
+    return tuple(dict.fromkeys(found))
 
 
 def check_key(key: object) -> None:
