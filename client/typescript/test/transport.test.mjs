@@ -11,7 +11,7 @@ import {
   Unreachable,
   Unsuitable,
 } from "../dist/index.mjs";
-import { watchWarnings } from "./kit.mjs";
+import { range, watchWarnings } from "./kit.mjs";
 import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
 import { block, sleep, stopTimeFor } from "./time.mjs";
 
@@ -256,3 +256,25 @@ test("a long wait does not let a session's stored outcomes grow without limit", 
   await hf.close();
   await waiting;
 });
+
+for (const [name, waitsMs] of Object.entries({
+  alone: [2_000],
+  "in a line": range(20, () => 2_000),
+  "beside a longer wait": [60_000, 2_000, 0],
+  "after a longer wait": [0, 2_000, 60_000],
+})) {
+  test(`on a node that falls silent, a call ${name} ends within its wait and the timeout`, async (t) => {
+    const script = {};
+    const hf = connect((await startNode(t, script)).url);
+    await hf.withLock("k", () => {});
+    for (const path of ["sessions", "sessions/renew", "locks/acquire", "locks/cancel"])
+      script[path] = SILENT;
+    const startedAt = performance.now();
+    const check = async (waitMs) => {
+      await assert.rejects(hf.tryLock("k", { waitMs }), { name: /UnknownOutcome|Unreachable/ });
+      const tookMs = performance.now() - startedAt;
+      assert.ok(tookMs <= waitMs + 15_100, `a wait of ${waitMs} ms took ${tookMs} ms`);
+    };
+    await Promise.all(waitsMs.map(check));
+  });
+}

@@ -16,6 +16,8 @@ import { now } from "./clock.js";
 import { runDetached } from "./context.js";
 import type { Hold } from "./hold.js";
 import type { KnownCluster } from "./known.js";
+import { PROMPT_RESPONSE_MS } from "./nodes.js";
+import { READ_MS } from "./request.js";
 import { LAPSED, Session } from "./session.js";
 import { type Signals, throwIfAborted, untilAborted } from "./signals.js";
 import type { Transport } from "./transport.js";
@@ -36,11 +38,17 @@ interface SessionSettings {
   recallCluster(): KnownCluster;
 }
 
+interface SharedOpening {
+  readonly session: Promise<Session | typeof LAPSED>;
+  /** The time from which the opening's timeout counts. */
+  readonly timeoutFrom: number;
+}
+
 export class Acquirer {
   readonly #withdrawals: Withdrawals;
   #current: Session | undefined;
   /** The opening of the next session, which all acquires that need one share. */
-  #opening: Promise<Session | typeof LAPSED> | undefined;
+  #opening: SharedOpening | undefined;
 
   /** `closed` aborts when the client is closed. */
   constructor(
@@ -102,11 +110,10 @@ export class Acquirer {
     terms: AskTerms,
     mayHaveBeenGranted: boolean,
   ): Promise<Session | typeof LAPSED> {
+    this.#opening ??= this.#startOpening(terms);
+    let session: Session | typeof LAPSED | undefined;
     try {
-      this.#opening ??= runDetached(() => this.#replaceSession(terms)).finally(() => {
-        this.#opening = undefined;
-      });
-      return await this.#opening;
+      session = await this.#waitForOpening(this.#opening, terms);
     } catch (error) {
       const isUnanswered = error instanceof UnknownOutcome || error instanceof Unreachable;
       if (!isUnanswered) throw error;
@@ -117,14 +124,45 @@ export class Acquirer {
       if (!hasLease) this.transport.admission.failQueued(explainFailedOpening(error));
       throw buildNoSessionError(call, mayHaveBeenGranted, error);
     }
+    if (session) return session;
+    const timeout = new Unreachable("the call's timeout has ended before a session was opened");
+    throw buildNoSessionError(call, mayHaveBeenGranted, timeout);
+  }
+
+  #startOpening(terms: AskTerms): SharedOpening {
+    // Other calls share the opening, so this call's wait must not extend its timeout.
+    const timeoutFrom = Math.min(terms.timeoutFrom, now());
+    const session = runDetached(() => this.#replaceSession(timeoutFrom)).finally(() => {
+      this.#opening = undefined;
+    });
+    return { session, timeoutFrom };
+  }
+
+  /** Return the result of `opening`, or undefined if the ask's timeout ends first. The opening then goes on for other calls. */
+  async #waitForOpening(
+    opening: SharedOpening,
+    terms: AskTerms,
+  ): Promise<Session | typeof LAPSED | undefined> {
+    if (terms.timeoutFrom >= opening.timeoutFrom) return opening.session;
+    const { timeoutMs } = this.transport;
+    // As in request.ts, an ask that has spent its timeout still gets the time for one response.
+    const leastMs = Math.min(timeoutMs, PROMPT_RESPONSE_MS);
+    const remainingMs = Math.max(terms.timeoutFrom + timeoutMs - now(), leastMs);
+    let timer: NodeJS.Timeout | undefined;
+    const timeout = new Promise<undefined>((resolve) => {
+      // After a blocked event loop, timers fire before responses are read.
+      timer = setTimeout(
+        () => (timer = setTimeout(() => resolve(undefined), READ_MS)),
+        remainingMs,
+      );
+    });
+    return Promise.race([opening.session, timeout]).finally(() => clearTimeout(timer));
   }
 
   /** Open a session, and make it the current one. */
-  async #replaceSession(terms: AskTerms): Promise<Session | typeof LAPSED> {
+  async #replaceSession(timeoutFrom: number): Promise<Session | typeof LAPSED> {
     const { ttlMs, owner, recallCluster } = this.settings;
     const unopened = new Session(this.transport, ttlMs, recallCluster(), this.#withdrawals);
-    // Other calls share the opening, so this call's wait must not extend its timeout.
-    const timeoutFrom = Math.min(terms.timeoutFrom, now());
     const session = await unopened.open(owner, timeoutFrom);
     if (session === LAPSED) return LAPSED;
     void this.#current?.retire();

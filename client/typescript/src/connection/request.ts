@@ -30,7 +30,7 @@ import { onAbort, type Signals, throwIfAborted } from "./signals.js";
 /** The pause before a renewal or a cleanup, which must get through, starts over after its request has failed or was refused. */
 export const RESEND_PAUSE_MS = 200;
 /** The least time for which open exchanges outlast a timeout. After a blocked event loop, timers fire before responses are read. */
-const READ_MS = 50;
+export const READ_MS = 50;
 const OPEN_EXCHANGES_MAX = 8;
 const BACKOFF_MS = 20;
 const BACKOFF_MS_MAX = 500;
