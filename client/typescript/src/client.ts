@@ -27,7 +27,7 @@ import {
   type OnceOptions,
 } from "./once.js";
 import { checkNames, checkRange, toList } from "./options.js";
-import { KeyedLocks } from "./ownership.js";
+import { KeyedLocks, type ReleaseListener } from "./ownership.js";
 import type { Outcome } from "./payments/outcomes.js";
 import {
   PaymentDefinition,
@@ -162,7 +162,11 @@ export class Client {
     return this.#keyed.acquire(key, (onRelease) => this.#tryLock([key], options, onRelease));
   }
 
-  /** Return the grant of the caller's `acquireLock` for a key, with its fence and signal. It is never a later holder's. */
+  /**
+   * Return the grant of the caller's `acquireLock` for a key, with its fence and signal. It is never a later holder's.
+   *
+   * @returns Undefined if the caller has no lock, or could be either the holder of a lost lock or that holder's successor.
+   */
   grantOf(key: string): Grant | undefined {
     return this.#keyed.findGrant(key);
   }
@@ -170,13 +174,16 @@ export class Client {
   /**
    * Release a lock of `acquireLock`. Call this once for each acquire that returned true, even after a loss.
    *
+   * If a call by key could come from the holder of a lost lock or from its successor, the key stays held until both have
+   * released. Pass the grant to avoid that.
+   *
    * @returns False if the caller does not hold the lock, which also warns, if the lock was lost, or if the release is
    *   still being retried in the background.
    */
   async releaseLock(lock: string | Grant, options: { failed?: boolean } = {}): Promise<boolean> {
     checkNames("releaseLock", options, "failed");
-    const found = lock instanceof Lock ? lock : this.#keyed.findToRelease(lock as string);
-    return (await found?.release(options)) ?? false;
+    if (lock instanceof Lock) return lock.release(options);
+    return this.#keyed.release(lock as string, options);
   }
 
   /**
@@ -366,7 +373,7 @@ export class Client {
   #tryLock(
     keys: string | readonly string[],
     options: LockOptions,
-    onRelease?: () => void,
+    onRelease?: ReleaseListener,
   ): Promise<Lock | null> {
     return this.#track(async () => {
       try {
@@ -381,7 +388,7 @@ export class Client {
   async #acquireLock(
     given: string | readonly string[],
     options: LockOptions,
-    onRelease?: () => void,
+    onRelease?: ReleaseListener,
   ): Promise<Lock> {
     checkNames("a lock", options, "waitMs, signal");
     const keys = toList(given);
@@ -397,10 +404,11 @@ export class Client {
     this.#unreleasedCount++;
     return new Lock(hold, (releasing) => {
       this.#unreleasedCount--;
-      onRelease?.();
+      const releasingOthers = onRelease?.();
       const forget = () => this.#running.delete(releasing);
       this.#running.add(releasing);
       releasing.then(forget, forget);
+      return releasingOthers ? releasingOthers.then(() => releasing) : releasing;
     });
   }
 }

@@ -63,11 +63,12 @@ const droppedLocks = new FinalizationRegistry((hold: Hold) => {
 /** A grant that its caller releases, with `release` or by `await using`. It is renewed until then. */
 export class Lock extends Grant {
   readonly #hold: Hold;
-  readonly #onRelease: (releasing: Promise<unknown>) => void;
+  /** Is given the hold's release, and returns the promise for which the releasing caller waits. */
+  readonly #onRelease: (releasing: Promise<boolean>) => Promise<boolean>;
   #isReleased = false;
 
   /** @internal */
-  constructor(hold: Hold, onRelease: (releasing: Promise<unknown>) => void) {
+  constructor(hold: Hold, onRelease: (releasing: Promise<boolean>) => Promise<boolean>) {
     super(hold);
     this.#hold = hold;
     this.#onRelease = onRelease;
@@ -106,9 +107,7 @@ export class Lock extends Grant {
     if (this.#isReleased) return false;
     this.#isReleased = true;
     droppedLocks.unregister(this);
-    const releasing = this.#hold.release(outcome);
-    this.#onRelease(releasing);
-    return releasing;
+    return this.#onRelease(this.#hold.release(outcome));
   }
 }
 

@@ -6,20 +6,32 @@
 // decides:
 //
 //     case                      releaseLock(key)                    grantOf(key)
-//     hasUnreleasedLock         releases its own newest lock        that lock
-//     isUnknownCaller           releases the key's oldest lock      the key's lock, or undefined if there are several
+//     hasUnreleasedLock         releases its own newest lock (*)    that lock
+//     isUnknownCaller           is counted (unreleased.ts)          the key's lock, or undefined if there are several
 //     mayHaveAcquiredInHelper   as for an unknown caller            as for an unknown caller
 //     otherwise                 releases nothing, and warns         undefined
 //
-// A key has several locks if one was lost, is not yet released, and another has been granted. No lock is re-entrant: a
-// holder's second acquire goes to the cluster like anyone's, and finds the key held.
+// (*) Or is counted, if that lock is lost and a helper may have got the key again (`hasLaterGrant`).
 //
-// Invariant: a caller that is known to be refused, or to have released, gets nobody else's lock. An unknown caller may. The
-// holder's own release then warns.
+// If the key has only one lock, a counted release ends that lock at once. No lock is re-entrant: a holder's second acquire
+// goes to the cluster like anyone's, and finds the key held.
+//
+// Invariants:
+// * A call that could come from a stale holder or from its successor frees no live lock, and gets no live fence.
+// * A caller that is known to be refused, or to have released, gets nobody else's lock. An unknown caller may. The holder's
+//   own release then warns.
 
 import { attachCall, type Call, followPromises, listCurrentCalls } from "./callers.js";
 import { warn } from "./errors.js";
 import type { Lock } from "./grant.js";
+import { type ReleaseOptions, UnreleasedLocks } from "./unreleased.js";
+
+/** The lost and unreleased locks that a client keeps. Nothing shows that a worker has ended, and one may never release its lock. */
+const LOST_LOCKS_MAX = 10_000;
+
+/** Is called when a lock is released. It returns the release of any other lock that has ended through this. */
+export type ReleaseListener = () => Promise<unknown> | undefined;
+type TakeLock = (onRelease: ReleaseListener) => Promise<Lock | null>;
 
 /**
  * Return whether an own call has got a lock that is not yet released. Even after a loss, the caller means that lock:
@@ -43,82 +55,136 @@ function isUnknownCaller(ownCalls: Call[]): boolean {
 }
 
 /**
- * Return whether the caller has asked again after its latest own call, in a way whose result cannot be followed:
+ * Return whether the caller has got the key after its latest own call, in a way whose result cannot be followed:
  *
  *     if (!(await hf.acquireLock("k"))) await retryUntilAcquired("k");
  *     await hf.releaseLock("k");   // its own call was refused, but the helper has got the lock for it
  */
 function mayHaveAcquiredInHelper(ownCalls: Call[]): boolean {
   const latest = ownCalls.at(-1);
-  return latest !== undefined && latest.isRepeated;
+  return latest !== undefined && latest.hasLaterGrant;
+}
+
+/** Return whether a caller without an unreleased lock of its own may still be the holder of one of the key's locks. */
+function mayBeHolder(ownCalls: Call[]): boolean {
+  // Otherwise the caller was refused, has failed or has released. This `finally` must not free the lock of the request that has won:
+  //
+  //     try { if (await hf.acquireLock("k")) await work(); } finally { await hf.releaseLock("k"); }
+  return isUnknownCaller(ownCalls) || mayHaveAcquiredInHelper(ownCalls);
 }
 
 /** The locks of one client's `acquireLock`. */
 export class KeyedLocks {
-  /** The locks by key, oldest first. A lost one stays until its caller releases it. */
-  readonly #locks = new Map<string, Lock[]>();
+  /** A lost lock stays until it is released. No key has an empty entry. */
+  readonly #locksByKey = new Map<string, UnreleasedLocks>();
+  /** The same locks with their keys, oldest first. */
+  readonly #keyOfLock = new Map<Lock, string>();
+  #grantCount = 0;
+
+  constructor(private readonly lostLocksMax = LOST_LOCKS_MAX) {}
 
   /** Run `take`, and return whether it has got a lock. `take` must call `onRelease` when that lock is released. */
-  acquire(key: string, take: (onRelease: () => void) => Promise<Lock | null>): Promise<boolean> {
+  acquire(key: string, take: TakeLock): Promise<boolean> {
     followPromises();
-    for (const each of this.#listOwnCalls(key)) each.isRepeated = true;
-    const call: Call = { owner: this, key, lock: undefined, isRepeated: false };
-    const acquired = this.#take(call, take);
+    const call: Call = { owner: this, key, lock: undefined, hasLaterGrant: false };
+    const earlierCalls = this.#listCalls(key).map((each) => each.call);
+    const acquired = this.#take(call, earlierCalls, take);
     attachCall(acquired, call);
     return acquired;
   }
 
   /** Return the caller's lock of `key`. If one was lost and another granted, an unknown caller gets neither. */
   findGrant(key: string): Lock | undefined {
-    const candidates = this.#listCandidates(key);
-    return candidates.length === 1 ? candidates[0] : undefined;
-  }
-
-  /** Return the lock that the caller releases by `key`, or warn that there is none. */
-  findToRelease(key: string): Lock | undefined {
-    const [oldest] = this.#listCandidates(key);
-    if (!oldest) {
-      warn(
-        `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once, on the same client, if it returns true. If this caller did so, a refused caller has freed its lock early; tryLock and withLock prevent that. Release a lock of tryLock with lock.release()`,
-        "not held",
-      );
-    }
-    return oldest;
-  }
-
-  /** Return the locks of `key` that may be the caller's, oldest first. */
-  #listCandidates(key: string): Lock[] {
     const ownCalls = this.#listOwnCalls(key);
     const holding = ownCalls.findLast(hasUnreleasedLock);
-    if (holding) return [holding.lock];
-    if (isUnknownCaller(ownCalls)) return this.#listLocks(key);
-    if (mayHaveAcquiredInHelper(ownCalls)) return this.#listLocks(key);
-    // The caller was refused, has failed or has released. This `finally` must not free the lock of the request that has won:
-    //
-    //     try { if (await hf.acquireLock("k")) await work(); } finally { await hf.releaseLock("k"); }
-    return [];
+    if (holding) return holding.lock;
+    const locks = this.#locksByKey.get(key);
+    return locks?.count === 1 && mayBeHolder(ownCalls) ? locks.newest : undefined;
   }
 
+  /** Release the caller's lock of `key`, and return what its `release` does. Warn if nothing is released. */
+  async release(key: string, options: ReleaseOptions): Promise<boolean> {
+    const ownCalls = this.#listOwnCalls(key);
+    const holding = ownCalls.findLast(hasUnreleasedLock);
+    // A stale holder's call is also that of a job which it has started, and which has got the key through a helper.
+    if (holding && !holding.hasLaterGrant) return holding.lock.release(options);
+
+    const locks = this.#locksByKey.get(key);
+    if (locks && (holding || mayBeHolder(ownCalls))) {
+      const releasing = locks.countRelease(options);
+      if (releasing) return releasing;
+      if (locks.newest?.remainingMs()) warnOfAmbiguousRelease(key);
+    } else {
+      warnOfReleaseWithoutLock(key);
+    }
+    return false;
+  }
+
+  /** Return the calls for `key` from which the running code continues, oldest first. */
+  #listCalls(key: string) {
+    return listCurrentCalls().filter(({ call }) => call.owner === this && call.key === key);
+  }
+
+  /**
+   * Return the calls of the job that has asked for `key` last. A job that asks for itself has no claim to its starter's lock:
+   *
+   *     await hf.acquireLock("k");
+   *     void handleNextPayment();    // is refused "k", and releases it in a `finally`
+   *     await work();
+   */
   #listOwnCalls(key: string): Call[] {
-    return listCurrentCalls().filter((each) => each.owner === this && each.key === key);
+    const calls = this.#listCalls(key);
+    const latestJob = calls.at(-1)?.job;
+    return calls.filter((each) => each.job === latestJob).map((each) => each.call);
   }
 
-  #listLocks(key: string): Lock[] {
-    return this.#locks.get(key) ?? [];
-  }
-
-  async #take(call: Call, take: (onRelease: () => void) => Promise<Lock | null>): Promise<boolean> {
+  async #take(call: Call, earlierCalls: Call[], take: TakeLock): Promise<boolean> {
     const lock = await take(() => this.#forgetLock(call));
     if (!lock) return false;
     call.lock = lock;
-    this.#locks.set(call.key, [...this.#listLocks(call.key), lock]);
+    for (const each of earlierCalls) each.hasLaterGrant = true;
+
+    const locks = this.#locksByKey.get(call.key) ?? new UnreleasedLocks();
+    locks.add(lock);
+    this.#locksByKey.set(call.key, locks);
+    this.#keyOfLock.set(lock, call.key);
+    this.#grantCount++;
+    // The search reads every lock, so it is made only once in many grants.
+    if (this.#grantCount % this.lostLocksMax === 0) this.#abandonOldestLostLocks();
     return true;
   }
 
-  #forgetLock(call: Call): void {
-    const others = this.#listLocks(call.key).filter((each) => each !== call.lock);
-    if (others.length > 0) this.#locks.set(call.key, others);
-    else this.#locks.delete(call.key);
+  #forgetLock(call: Call): Promise<unknown> | undefined {
+    const lock = call.lock as Lock;
     call.lock = undefined;
+    this.#keyOfLock.delete(lock);
+    const locks = this.#locksByKey.get(call.key);
+    const releasingOthers = locks?.remove(lock);
+    if (locks?.count === 0) this.#locksByKey.delete(call.key);
+    return releasingOthers;
   }
+
+  #abandonOldestLostLocks(): void {
+    const lost = [...this.#keyOfLock].filter(([lock]) => lock.remainingMs() === 0);
+    const oldest = lost.slice(0, -this.lostLocksMax);
+    if (oldest.length === 0) return;
+    for (const [lock, key] of oldest) this.#locksByKey.get(key)?.abandon(lock);
+    warn(
+      `${lost.length} lost locks of acquireLock were never released, so the client has forgotten the oldest ${oldest.length}, whose workers can now be taken for later holders; call releaseLock even after a loss, or use tryLock or withLock`,
+    );
+  }
+}
+
+function warnOfAmbiguousRelease(key: string): void {
+  warn(
+    `releaseLock('${key}') has left the key held, because its caller may be the holder of a lost lock or that holder's successor. The key stays held until both have released; keep the Lock from tryLock, withLock or grantOf, and release that`,
+    "ambiguous release",
+  );
+}
+
+function warnOfReleaseWithoutLock(key: string): void {
+  warn(
+    `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once, on the same client, if it returns true. If this caller did so, a refused caller has freed its lock early; tryLock and withLock prevent that. Release a lock of tryLock with lock.release()`,
+    "not held",
+  );
 }
