@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from holdfast.async_grant import AsyncGrant
+    from holdfast.grant import Grant
     from holdfast.lock import Lock
     from holdfast.options import HoldKeywords
     from holdfast.results.locks import LockInfo
@@ -242,6 +243,7 @@ class Leadership(AlwaysTrue):
     def __init__(self, client: ElectionClient, grant: AsyncGrant) -> None:
         self._client = client
         self.grant: AsyncGrant = grant
+        self._user = find_newest_user(grant)
 
     @property
     def epoch(self) -> int:
@@ -257,7 +259,7 @@ class Leadership(AlwaysTrue):
 
         The value becomes False as soon as the leadership may have been lost.
         """
-        return self.grant.remaining() > 0.0
+        return self.grant.remaining() > 0.0 and self._user in hold_of(self.grant).users
 
     def __repr__(self) -> str:
         return f"<Leadership by {self.grant!r}>"
@@ -265,10 +267,21 @@ class Leadership(AlwaysTrue):
     async def resign(self) -> bool:
         """Give up the leadership now.
 
-        Leaving the block afterwards raises nothing.
+        Leaving the block afterwards raises nothing. If the campaign has re-entered a lock, that lock stays held.
 
         Returns:
             True if the cluster acknowledged the release. False if the leadership had already ended, or the release is still being
             retried in the background.
         """
-        return await hold_of(self.grant).release_innermost()
+        hold = hold_of(self.grant)
+        if self._user not in hold.users:
+            return False
+        if hold.leave(self._user):
+            return await hold.session.release(hold)
+        return hold.remaining() > 0.0
+
+
+def find_newest_user(grant: Grant) -> object:
+    """Return the block that has just entered the lock of `grant`. Re-entered blocks share a grant, so that alone names none."""
+    users = hold_of(grant).list_running_users()
+    return users[-1] if users else None

@@ -206,7 +206,10 @@ class BlockingDriver:
 
     def release_innermost(self, hold: ClientHold) -> bool:
         """Release one level of a reentrant lock. Return True if the release was acknowledged or an outer block keeps the lock."""
-        user = hold.innermost_user()
+        return self.release_use(hold, hold.innermost_user())
+
+    def release_use(self, hold: ClientHold, user: object) -> bool:
+        """End the use of `user`. Return True if the release was acknowledged or another user keeps the lock."""
         try:
             return self._release(hold, user, None)
         except BaseException:

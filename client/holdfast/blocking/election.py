@@ -11,6 +11,7 @@ from holdfast.election import (
     Election,
     Leader,
     Leadership,
+    find_newest_user,
 )
 from holdfast.grant import hold_of
 from holdfast.runtime.docstrings import share_docstring
@@ -100,6 +101,7 @@ class BlockingLeadership(AlwaysTrue):
     def __init__(self, core: LoopThread, grant: BlockingGrant) -> None:
         self._thread = core
         self.grant: BlockingGrant = grant
+        self._user = find_newest_user(grant)
 
     @property
     @share_docstring(Leadership.epoch)
@@ -111,7 +113,7 @@ class BlockingLeadership(AlwaysTrue):
     @share_docstring(Leadership.is_leader)
     def is_leader(self) -> bool:
         """Whether this thread is certain to still be the leader."""
-        return self.grant.remaining() > 0.0
+        return self.grant.remaining() > 0.0 and self._user in hold_of(self.grant).users
 
     def __repr__(self) -> str:
         return f"<BlockingLeadership by {self.grant!r}>"
@@ -119,4 +121,5 @@ class BlockingLeadership(AlwaysTrue):
     @share_docstring(Leadership.resign)
     def resign(self) -> bool:
         """Give up the leadership now."""
-        return self._thread.driver.release_innermost(hold_of(self.grant))
+        hold = hold_of(self.grant)
+        return self._user in hold.users and self._thread.driver.release_use(hold, self._user)
