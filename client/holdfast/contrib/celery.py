@@ -26,6 +26,7 @@ import re
 import sys
 import weakref
 from contextvars import ContextVar
+from dataclasses import replace
 from types import MappingProxyType, MethodType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NoReturn, cast
 
@@ -87,6 +88,11 @@ WAITS_HEADER: Final = "holdfast_waits"
 """The message header that counts how often a copy of a `OnceTask` has found its original running."""
 WAITS_MAX: Final = 100_000
 """Limit on the requeues of a copy whose original is running: about a month."""
+
+COPY_HEADER: Final = "holdfast_copy"
+"""The message header that marks a `LockedTask` which may have met a run of its own, so that `"ignore"` never drops it."""
+
+_LABEL_PREFIX: Final = "celery task "
 
 PENDING_STATE: Final = "PROVIDER_PENDING"
 """The state of a task that has left its pending key to `settle` and `reconcile`. Celery's own `PENDING` means unknown."""
@@ -258,12 +264,22 @@ class _LockingTask(_Task):
         ]
         return names[0] if len(names) == 1 else None
 
-    def _requeue(self, error: Exception) -> NoReturn:
+    def _build_label(self) -> str | None:
+        """Return the `context` of this delivery's lock, by which a copy of the message recognizes its original."""
+        if not (self._has_message() and self.request.id):
+            return None
+        label = f"{_LABEL_PREFIX}{self.request.id}"
+        if label.isprintable() and len(label.encode()) <= CONTEXT_LABEL_BYTES_MAX:
+            return label
+        return f"{_LABEL_PREFIX}{hashlib.sha256(ascii(label).encode()).hexdigest()}"
+
+    def _requeue(self, error: Exception, **headers: int) -> NoReturn:
         """Requeue the task after a backoff, or raise `error` if the task was already requeued `lock_attempts_max` times."""
         attempts = int(self.request.get(ATTEMPTS_HEADER) or 0)
         if attempts >= self.lock_attempts_max:
             raise error
-        self._publish_again(error, _choose_backoff(attempts), {ATTEMPTS_HEADER: attempts + 1})
+        counts = {ATTEMPTS_HEADER: attempts + 1, **headers}
+        self._publish_again(error, _choose_backoff(attempts), counts)
 
     def _publish_again(
         self, error: Exception, seconds: int, counts: dict[str, int], **options: Any
@@ -311,6 +327,15 @@ class _LockedCall(LockScope):
         block.begin(hold, self)
         self._keeping_client = client
 
+    def lock_or_name_holders(self, client: holdfast.Client, options: LockOptions) -> None:
+        """Lock, and ask once more after a wait in vain, because only a refusal without a wait lists the holders of all keys."""
+        try:
+            self.lock(client, options)
+        except holdfast.NotAcquired as error:
+            if error.code != Code.WAIT_TIMEOUT:
+                raise
+            self.lock(client, replace(options, wait=0.0))
+
     def release_borrowed_keys(self) -> None:
         """Give up the keys that the call has borrowed from earlier locks of its transaction."""
         if self._keeping_client is not None:
@@ -326,7 +351,10 @@ class LockedTask(_LockingTask):
     """
 
     lock_when_held: Literal["retry", "ignore"] = "retry"
-    """Whether a task whose key is held is requeued or dropped. Drop it only if any later run does the same work."""
+    """Whether a task whose key is held is requeued or dropped. Drop it only if any later run does the same work.
+
+    A message whose holder may be an earlier run of that message is always requeued.
+    """
     lock_transaction: object = None
     """Keeps the lock until a transaction ends, like a lock's `transaction`: a scoped session, its getter, or True for Django."""
 
@@ -399,11 +427,13 @@ class LockedTask(_LockingTask):
             wait=to_seconds(self.lock_wait),
             ttl=to_seconds(self.lock_ttl),
             max_hold=to_seconds(self.lock_max_hold),
+            context=self._build_label(),
             # Read from the class, because through `self` a getter would become a method.
             transaction=type(self).lock_transaction,
         )
+        lock = state.lock_or_name_holders if is_skippable else state.lock
         try:
-            state.lock(client_of(self.app), options)
+            lock(client_of(self.app), options)
         except _TRANSIENT_ERRORS as error:
             return self._handle_refusal(error, state.keys)
         state.is_locked = True
@@ -426,8 +456,28 @@ class LockedTask(_LockingTask):
             raise error
         # After any other error, no other worker is known to do the work.
         if type(error) is holdfast.NotAcquired and self.lock_when_held == "ignore":
+            if self._may_be_own_holder(error):
+                self._requeue(error, **{COPY_HEADER: 1})
             self._drop_message(error)
         self._requeue(error)
+
+    def _may_be_own_holder(self, refusal: holdfast.NotAcquired) -> bool:
+        """Return whether an earlier run of this message may be what keeps it from its keys. Dropping it would then lose the work.
+
+            time 0  the task's process is killed, or the task has sent its retry and not yet released its lock
+            time 1  the message arrives, and meets that lock; it is the only message left
+
+        A holder's label decides if it can. But an older worker sets none, and on a cluster a thread that already holds a lock
+        shows the note of that one. So the message's own history counts too.
+        """
+        request = self.request
+        if request.get(COPY_HEADER) or (request.delivery_info or {}).get("redelivered"):
+            return True
+        notes = [_read_note(each) for each in refusal.holders]
+        if not notes:  # only waiters are in the way, and a killed run may be one
+            return True
+        is_any_unlabelled = not all(each.startswith(_LABEL_PREFIX) for each in notes)
+        return self._build_label() in notes or (bool(request.retries) and is_any_unlabelled)
 
     def _drop_message(self, error: holdfast.NotAcquired) -> NoReturn:
         """Drop the message. A caller that waits for its result gets `TaskRevokedError`."""
@@ -594,15 +644,6 @@ class OnceTask(_LockingTask):
                     self._requeue(error)
             raise
 
-    def _build_label(self) -> str | None:
-        """Return the `context` of this delivery's lock, by which a copy of the message recognizes its original."""
-        if not (self._has_message() and self.request.id):
-            return None
-        label = f"celery task {self.request.id}"
-        if label.isprintable() and len(label.encode()) <= CONTEXT_LABEL_BYTES_MAX:
-            return label
-        return f"celery task {hashlib.sha256(ascii(label).encode()).hexdigest()}"
-
     def _wait_for_original(self, error: Exception) -> NoReturn:
         """Requeue a copy that the broker has delivered while the original runs, as after a visibility timeout.
 
@@ -656,5 +697,9 @@ def _is_held_under_label(error: Exception, label: str, client: holdfast.Client) 
             holders = client.read_lock(error.keys[0]).holders
         except holdfast.HoldfastError as failure:
             log.info("the holder of %r is unknown: %s", error.keys[0], failure)
-    # The client appends the name of the thread.
-    return any((each.context or "").rpartition(" (")[0] == label for each in holders)
+    return label in map(_read_note, holders)
+
+
+def _read_note(holder: holdfast.Holder) -> str:
+    """Return the `context` option of a holder's lock, without the name of the thread that the client appends."""
+    return (holder.context or "").rpartition(" (")[0]
