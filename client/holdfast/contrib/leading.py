@@ -1,27 +1,32 @@
 """Leader election for asyncio programs: run a coroutine only in the process that holds a lock.
 
-The work starts after the grant, and is cancelled when the lock is lost or the program ends. A cancelled task may still
+The work starts after the grant, and is cancelled when the lock ends in any way, or the program does. A cancelled task may still
 finish a write, so the work must pass its fence to the systems that it writes to. A process that loses the lock campaigns
-again; after failed work it first pauses so that another process can lead.
+again; after failed work or a resignation it first pauses so that another process can lead.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+from concurrent.futures import Future
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import AlreadyDone, BadRequest, HoldfastError, InDoubt, LockLost, NotAllowed
-from holdfast.runtime.background import raise_if_cancelled
+from holdfast.grant import hold_of
+from holdfast.runtime.background import find_running_loop, raise_if_cancelled
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.logs import log
-from holdfast.runtime.mistakes import AlwaysTrue
+from holdfast.runtime.mistakes import AlwaysTrue, detect_unawaited_calls
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from holdfast.async_grant import AsyncGrant
     from holdfast.client import AsyncClient
+    from holdfast.sessions.hold import ClientHold
 
     Work = Callable[[AsyncGrant], Awaitable[object]]
 
@@ -32,12 +37,91 @@ CAMPAIGN_RETRY_SECONDS: Final = 1.0
 """Delay before campaigning again when the cluster is unreachable; the client has already retried for about 15 s."""
 AFTER_FAILURE_SECONDS: Final = 5.0
 """Delay before campaigning again after the work failed, which lets another process lead and limits log noise."""
+AFTER_RESIGNATION_SECONDS: Final = 1.0
+"""Delay before campaigning again after a resignation, release or completion. Work that ends its term could otherwise spin."""
 IN_DOUBT_SECONDS: Final = 5.0
 """Interval between checks of whether an operator has resolved a key that is in doubt."""
 STOP_SECONDS: Final = 10.0
 """Time that shutdown waits for cancelled work; after that the lock stays held until the work or the process ends."""
 
+_enclosing_terms: Final[ContextVar[tuple[Future[None], ...]]] = ContextVar(
+    "holdfast terms", default=()
+)
+"""The `end` of each term whose work is running this code, or has started its task."""
 
+
+class _Term:
+    """One time as the leader, from the grant to the release. The work runs in the task of `lead`, which creates the term.
+
+    time 0  `resign` is called, or the lock ends; the work is cancelled, once
+    time 1  the work has cleaned up, and `run` returns
+    time 2  `lead` releases the lock if it is still held, and sets `end`
+    """
+
+    def __init__(self, grant: AsyncGrant, end: Future[None]) -> None:
+        self.grant: Final = grant
+        self.is_ending: bool = False
+        self._end = end
+        self._loop = asyncio.get_running_loop()
+        self._task = asyncio.current_task()
+        self._scope: asyncio.Timeout | None = None
+        """The scope of the work, until it is cancelled or left. It tells this cancellation from that of a shutdown or a loss."""
+
+    async def run(self, work: Work) -> None:
+        """Run the work, and then stay the leader unless it has failed, until the term is ended."""
+        self._follow_end_of_lock()
+        outer = _enclosing_terms.set((*_enclosing_terms.get(), self._end))
+        try:
+            async with asyncio.timeout(None) as self._scope:
+                if await _run_work(work, self.grant):
+                    # The work is finished, so a shutdown from here on ends the hold cleanly.
+                    with suppress(asyncio.CancelledError):
+                        await self._loop.create_future()
+        except TimeoutError:
+            if hold_of(self.grant).is_active:
+                self.grant.mark_failed()  # as at a shutdown, so that the successor gets the checkpoint
+        finally:
+            self._scope = None
+            _enclosing_terms.reset(outer)
+
+    async def resign(self) -> bool:
+        """End the term, and wait for its release unless that would wait for the caller. Return False if it was ending already."""
+        is_first = not self.is_ending and hold_of(self.grant).is_active
+        if is_first:
+            self._begin_ending()
+        is_about_to_be_cancelled = is_first and asyncio.current_task() is self._task
+        if is_about_to_be_cancelled or self._end not in _enclosing_terms.get():
+            await asyncio.wrap_future(self._end)
+        return is_first
+
+    def _follow_end_of_lock(self) -> None:
+        hold = hold_of(self.grant)
+        end_span = hold.on_end
+
+        def on_end(ended: ClientHold) -> None:
+            is_lost = ended.state == "lost"  # the lock's block then cancels the work
+            if self._scope is not None and not is_lost:
+                self._begin_ending()
+            if end_span is not None:
+                end_span(ended)
+
+        hold.on_end = on_end
+
+    def _begin_ending(self) -> None:
+        """Have the work cancelled. Thread-safe."""
+        self.is_ending = True
+        if find_running_loop() is self._loop:
+            self._cancel_work()
+        elif not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._cancel_work)
+
+    def _cancel_work(self) -> None:
+        scope, self._scope = self._scope, None
+        if scope is not None:
+            scope.reschedule(-math.inf)
+
+
+@detect_unawaited_calls
 class Leadership(AlwaysTrue):
     """The leadership status of this process.
 
@@ -47,17 +131,31 @@ class Leadership(AlwaysTrue):
     _truth_remedy = "test its `is_leading`"
 
     def __init__(self) -> None:
-        self._grant: AsyncGrant | None = None
+        self._term: _Term | None = None
 
     @property
     def grant(self) -> AsyncGrant | None:
         """The grant of the leader lock, or None if this process is not the leader."""
-        return self._grant
+        term = self._term
+        return None if term is None else term.grant
 
     @property
     def is_leading(self) -> bool:
         """Whether this process certainly leads at this moment."""
-        return self._grant is not None and self._grant.remaining() > 0.0
+        term = self._term
+        return term is not None and not term.is_ending and term.grant.remaining() > 0.0
+
+    async def resign(self) -> bool:
+        """Cancel the work, release the lock once the work has ended, and campaign again. Any task or thread may call this.
+
+        The call returns after the release. Work that calls it is cancelled at that call. A task that the work has started does not
+        wait, because the work may be waiting for it. Unfinished work leaves a failed hold, which keeps its checkpoint.
+
+        Returns:
+            True if this call has ended the leadership. False if this process does not lead, or its leadership was already ending.
+        """
+        term = self._term
+        return term is not None and await term.resign()
 
     def __repr__(self) -> str:
         return f"<Leadership {'leading' if self.is_leading else 'not leading'}>"
@@ -74,7 +172,8 @@ async def lead(
     """Run for leader on `key` until cancelled, and call `work(grant)` each time this process is elected.
 
     If the work returns, this process stays the leader, so that no other one repeats the work. If the work raises or is cancelled,
-    the lock is released as failed. The campaign ends if the key is done or declined, and is suspended while the key is in doubt.
+    the lock is released as failed. If the grant is lost, released or completed, the work is cancelled and the campaign goes on.
+    It ends if the key is done or declined, and is suspended while the key is in doubt.
 
     Args:
         client: The client that holds the lock.
@@ -90,18 +189,17 @@ async def lead(
     is_doubt_reported = False
     while True:
         seconds = 0.0
+        end: Future[None] = Future()
+        end.set_running_or_notify_cancel()  # so that a cancelled `resign` cannot cancel it
         try:
             async with client.lock(key, wait=None) as grant:
                 is_doubt_reported = False
-                leadership._grant = grant  # noqa: SLF001 - read-only for users
+                term = leadership._term = _Term(grant, end)  # noqa: SLF001 - read-only for users
                 try:
-                    if await _run_work(work, grant):
-                        # The work is finished, so a shutdown from here on ends the hold cleanly.
-                        with suppress(asyncio.CancelledError):
-                            await asyncio.get_running_loop().create_future()
+                    await term.run(work)
                 finally:
-                    leadership._grant = None  # noqa: SLF001 - as above
-            seconds = AFTER_FAILURE_SECONDS
+                    leadership._term = None  # noqa: SLF001 - as above
+            seconds = AFTER_RESIGNATION_SECONDS if term.is_ending else AFTER_FAILURE_SECONDS
         except LockLost as error:
             log.info("leadership lost (%s); campaigning again", error.reason)
         except AlreadyDone as error:
@@ -120,6 +218,8 @@ async def lead(
         except HoldfastError as error:
             log.warning("could not campaign for leadership: %s", error)
             seconds = CAMPAIGN_RETRY_SECONDS
+        finally:
+            end.set_result(None)
         raise_if_cancelled()
         if seconds:
             await pause(seconds)
