@@ -22,6 +22,11 @@ LAST_TRY_SECONDS_MIN: Final = 0.01
 A try without time for a response would only turn `Unreachable` into `UnknownOutcome`.
 """
 
+OVERSLEPT_SECONDS: Final = 0.5
+"""How far behind its deadline a call must find itself to conclude that it could not run. A silent store ends it sooner."""
+LATE_STEP_SECONDS: Final = 3.0
+"""The time for each remaining step of such a call. A healthy store needs far less."""
+
 REPEATS_BURST: Final = 64.0
 """The hedges and retries that a client may send at once without a sign that they help. A small client never needs more."""
 REPEATS_PER_SECOND: Final = 20.0
@@ -74,6 +79,16 @@ class RepeatBudget:
             return False
         self._left -= 1.0
         return True
+
+
+def find_end_of_step(give_up_at: float, now: float, timeout: float) -> float:
+    """Return the deadline of a step that begins `now`, in a call whose steps share the deadline `give_up_at`.
+
+    A call that has slept through its deadline, in a paused process or on a blocked event loop, may still ask a healthy store.
+    """
+    if now > give_up_at + OVERSLEPT_SECONDS:
+        return now + min(timeout, LATE_STEP_SECONDS)
+    return give_up_at
 
 
 def next_retry_delay(

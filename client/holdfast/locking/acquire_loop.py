@@ -16,6 +16,7 @@ Step 1 takes a place. A call with a wait passes it to a `Waiter`, which admits e
 
 * A request after the end of a session opens a new one. If that happens too often, the call raises `SessionLost`.
   A session that ends before its opening is answered counts like any other.
+* All steps share one deadline: the client's `timeout` after the end of the wait. Only the queue for places postpones it.
 * An acquire is admitted before it opens a session or takes a request id, so a queued one has nothing to withdraw.
 * A grant reaches the caller only while its session is certainly alive. A lock that is granted too late is released.
 * Cancellation never leaks a lock. The request is withdrawn if the task is cancelled before the grant is delivered, and the task
@@ -196,7 +197,7 @@ class AcquireLoop:
             if not request.register():
                 return Lapse.LAPSED
             ends = self._find_wait_ends() if self._wait_seconds > 0 else NO_WAIT
-            sending = request.send(ends)
+            sending = request.send(ends, self._find_deadline())
             if tracing.recorder is not None and ends.at_store > self._clock.now():
                 sending = tracing.recorder.trace_wait(sending, self._call.keys)
             outcome = await sending
@@ -222,10 +223,13 @@ class AcquireLoop:
 
     async def _open_session(self) -> Session | None:
         """Return a session, or None if it has ended before its opening was answered, as after a lost response or a pause."""
+        give_up_at = self._find_deadline()
         try:
             if self._last_hold is None:  # the lock has not been requested yet
-                return await self._steps.open_first_session(self._call, self._started_at)
-            return await self._steps.open_replacement_session(self._call)
+                return await self._steps.open_first_session(
+                    self._call, self._started_at, give_up_at
+                )
+            return await self._steps.open_replacement_session(self._call, give_up_at)
         except Refused as refusal:
             if refusal.code not in SESSION_GONE_CODES:
                 raise
@@ -274,13 +278,21 @@ class AcquireLoop:
         self._replaced_sessions += 1
         now = self._clock.now()
         check_replacements(self._replaced_sessions, now, self._find_end_of_wait())
-        await self._clock.sleep_until(now + REPLACEMENT_PAUSES_SECONDS[index])
+        resume_at = min(now + REPLACEMENT_PAUSES_SECONDS[index], self._find_deadline())
+        await self._clock.sleep_until(resume_at)
 
     def _find_end_of_wait(self) -> float:
         """Return the time at which the caller's wait ends. For a call without a wait, that time has passed."""
         if self._waiter is None:
             return self._wait_from + self._wait_seconds
         return self._waiter.deadline.ends_at
+
+    def _find_deadline(self) -> float:
+        """Return the time at which the call gives up on a store that does not answer."""
+        counted_from = self._find_end_of_wait()
+        if self._waiter is not None:
+            counted_from = max(counted_from, self._waiter.placed_at)
+        return counted_from + self._admission.timeout
 
 
 def rank_new_acquire() -> float:

@@ -35,6 +35,7 @@ import msgspec
 from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import NOT_ACQUIRED_CODES, SESSION_GONE_CODES, capped_wait_ms
+from holdfast.connection.retry import find_end_of_step
 from holdfast.connection.stream.stream_frames import acquire_entry
 from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.keys.key_validation import describe_keys
@@ -72,7 +73,7 @@ class WaitEnds(NamedTuple):
     at_store: float
     """The time until which the store may queue this request. It is `NOT_WAITING` if the acquire has a place, and no seat."""
     of_caller: float
-    """The end of the caller's whole wait. The client's `timeout` counts from then."""
+    """The end of the caller's whole wait."""
 
 
 NO_WAIT: Final = WaitEnds(at_store=NOT_WAITING, of_caller=NOT_WAITING)
@@ -109,23 +110,27 @@ class AcquireRequest(msgspec.Struct, eq=False):
         """Record the outcome of a blocking caller's own try, from which `send` continues. None says that nothing was sent."""
         self.direct_outcome = outcome
 
-    async def send(self, ends: WaitEnds) -> GrantResponse | Response | Lapse:
-        """Send the request until its outcome is known: first on the stream, and then with retries."""
+    async def send(self, ends: WaitEnds, give_up_at: float) -> GrantResponse | Response | Lapse:
+        """Send the request until its outcome is known or `give_up_at` has come: first on the stream, and then with retries."""
         requester = self.session.requester
         first = self.direct_outcome
         if first is None:
-            wait = 0.0 if ends is NO_WAIT else ends.at_store - requester.clock.now()
+            now = requester.clock.now()
+            wait = 0.0 if ends is NO_WAIT else ends.at_store - now
             entry = self.build_entry(wait)
             if entry is not None:
                 seconds = requester.admission.first_try_seconds
                 if wait > 0.0:
                     seconds = wait + self.session.request_timeout
+                if now + seconds > give_up_at:  # an earlier step has used some of the time
+                    ends_at = find_end_of_step(give_up_at, now, self.session.request_timeout)
+                    seconds = min(seconds, max(ends_at - now, 0.0))
                 first = await requester.try_on_stream(
                     entry, seconds, self.call.keys, self.session.waiting_calls
                 )
         if isinstance(first, GrantResponse):
             return first
-        return await self._send_with_retries(ends, first)
+        return await self._send_with_retries(ends, give_up_at, first)
 
     def accept(self, response: GrantResponse) -> bool:
         """Make the granted lock the session's, ready for delivery. Return False if the request was withdrawn. Safe to repeat."""
@@ -141,13 +146,13 @@ class AcquireRequest(msgspec.Struct, eq=False):
     # -- retries
 
     async def _send_with_retries(
-        self, ends: WaitEnds, first: FirstTry | None
+        self, ends: WaitEnds, give_up_at: float, first: FirstTry | None
     ) -> GrantResponse | Response | Lapse:
         request_id = self.hold.request_id
         if request_id - self.session.ids.finished_before(request_id) >= RETAINED_OUTCOMES_MAX:
             self.session.stop_accepting_acquires()
         try:
-            final = await self._send_until_answered(ends, first)
+            final = await self._send_until_answered(ends, give_up_at, first)
             return Lapse.LAPSED if final is None else self._read_answer(final)
         except Unreachable:
             self.hold.refuse()  # so there is nothing to cancel
@@ -160,13 +165,13 @@ class AcquireRequest(msgspec.Struct, eq=False):
             raise UnknownOutcome(message) from error
 
     async def _send_until_answered(
-        self, ends: WaitEnds, first: FirstTry | None
+        self, ends: WaitEnds, give_up_at: float, first: FirstTry | None
     ) -> FinalResponse | None:
-        """Retry until `timeout` after the caller's wait. Return None if the session ends while the caller still waits."""
+        """Retry until `give_up_at`. Return None if the session ends while the caller still waits."""
         requester = self.session.requester
         ended = self.session.ended
         now = requester.clock.now()
-        give_up_at = max(now, ends.of_caller) + self.session.request_timeout
+        give_up_at = find_end_of_step(give_up_at, now, self.session.request_timeout)
         if ends.at_store > now:
             return await requester.send_waiting_acquire(
                 self._build_body,

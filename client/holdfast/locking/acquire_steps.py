@@ -15,6 +15,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.async_grant import SharedGrant
+from holdfast.connection.retry import find_end_of_step
 from holdfast.errors import (
     BadRequest,
     ClientClosed,
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
 
 STARTUP_RETRY_SECONDS: Final = 0.5
 """The delay between tries to reach a cluster that may still be starting."""
+OPENING_OVERRUN_SECONDS: Final = 0.1
+"""How long the opening of a session, which has the client's whole `timeout`, may outlast the deadline of a call."""
 
 _MISSING_VALUE: Final = re.compile(r"(?<![^\W_])None(?![^\W_])| at 0x[0-9a-fA-F]+>")
 """Matches `None` with no letter or digit beside it, and the end of an object's default `repr`."""
@@ -118,11 +121,17 @@ class AcquireSteps:
 
     # -- opening a session
 
-    async def open_first_session(self, call: AcquireCall, started_at: float) -> Session:
+    async def open_first_session(
+        self, call: AcquireCall, started_at: float, give_up_at: float
+    ) -> Session:
         """Return a session for a call that cannot have been granted yet, so no error says that its outcome is unknown."""
         while True:
             try:
-                return await self._open_session(call)
+                return await self._open_session_until(call, give_up_at)
+            except TimeoutError:
+                raise Unreachable(
+                    f"{describe_keys(call.keys)} was not requested, because no session could be opened: {self._explain_timeout()}"
+                ) from None
             except Unreachable as error:
                 if not self._should_wait_for_startup(call, error, started_at):
                     self._fail_queued_calls(call, error)
@@ -135,10 +144,14 @@ class AcquireSteps:
                 ) from error
             await self._clock.sleep_until(self._clock.now() + STARTUP_RETRY_SECONDS)
 
-    async def open_replacement_session(self, call: AcquireCall) -> Session:
+    async def open_replacement_session(self, call: AcquireCall, give_up_at: float) -> Session:
         """Return a session for a call whose last one has ended. That one may have been granted the lock, and the errors say so."""
         try:
-            return await self._open_session(call)
+            return await self._open_session_until(call, give_up_at)
+        except TimeoutError:
+            raise UnknownOutcome(
+                f"the session ended during the acquire, and a new one cannot be opened: {self._explain_timeout()}"
+            ) from None
         except Unreachable as error:
             self._fail_queued_calls(call, error)
             raise UnknownOutcome(
@@ -147,6 +160,23 @@ class AcquireSteps:
         except UnknownOutcome as error:
             self._fail_queued_calls(call, error)
             raise
+
+    async def _open_session_until(self, call: AcquireCall, give_up_at: float) -> Session:
+        """Return a session, or raise `TimeoutError` at `give_up_at`. The opening goes on if another call has more time."""
+        now, timeout = self._clock.now(), self.settings.timeout
+        seconds = find_end_of_step(give_up_at, now, timeout) - now
+        if seconds >= timeout - OPENING_OVERRUN_SECONDS:
+            return await self._open_session(call)  # it ends by itself, with an error that says more
+        try:
+            async with self._clock.timeout(seconds):
+                return await self._open_session(call)
+        except TimeoutError:
+            self.sessions.cancel_unawaited_openings()
+            raise
+
+    def _explain_timeout(self) -> str:
+        cause = self.sessions.last_opening_failure or "no response"
+        return f"the call's wait and timeout have passed (last: {cause})"
 
     async def _open_session(self, call: AcquireCall) -> Session:
         """Return the client's shared session, or a dedicated one for a lock with its own TTL or a time limit."""

@@ -149,6 +149,8 @@ class Waiter:
         self, requester: Requester, holds: HoldRegistry, call: AcquireCall, wait_until: float
     ) -> None:
         self.deadline: Final = Deadline(call.options, wait_until)
+        self.placed_at: float = -math.inf
+        """The time at which the waiter has last left the queue for places. On a busy client, that may be long after its wait."""
         self._seated_until: float = NOT_WAITING
         """The time until which the next request may wait at the store."""
         self._admission = requester.admission
@@ -284,6 +286,7 @@ class Waiter:
         """Queue for a place. Raise if another waiter's refusal in `line` has meanwhile answered the last try (rule 4)."""
         await self._admission.places.enter(CONTINUING, self.deadline.ends_at)
         self._move(Event.GOT_PLACE)
+        self.placed_at = self._clock.now()
         refusal = line.find_refusal(self._keys, self._mode, since=self.deadline.ends_at)
         if refusal is not None:
             raise self._build_timeout(refusal)

@@ -11,17 +11,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.retry import find_end_of_step
 from holdfast.errors import ClientClosed, Refused
 from holdfast.exits import terminated
 from holdfast.protocol.bodies import OpenSessionBody
 from holdfast.protocol.decoding import ReceivedLease, decode_response
 from holdfast.protocol.requests import ListPeriodsBody
 from holdfast.protocol.views import PeriodsView
-from holdfast.runtime.background import BackgroundTasks, start_task
+from holdfast.runtime.background import BackgroundTasks, find_running_task, start_task
 from holdfast.runtime.logs import log
 from holdfast.sessions import cleanup
 from holdfast.sessions.holds import describe_grants, describe_holder
@@ -60,6 +62,8 @@ class SessionPool:
         self._background = BackgroundTasks()
         self._shared: Session | None = None
         self._opening: asyncio.Task[Session] | None = None
+        self._callers_by_opening: dict[asyncio.Task[Session], int] = {}
+        """The unfinished openings, each with the number of calls that wait for it."""
         self._open: dict[Session, None] = {}
         self.is_closed: bool = False
         self.has_failed: bool = False
@@ -69,6 +73,8 @@ class SessionPool:
         self.closing_caller: object = None
         """The task or thread that has called `close` of a blocking client."""
         self.is_collected: bool = False
+        self.last_opening_failure: str = ""
+        """Why the latest try to open a session has failed, for a call that cannot wait for the opening to end."""
         self.on_all_closed: Callable[[], Awaitable[None]] | None = None
         """A callback that closes the connections after all sessions have closed."""
         self._ending: asyncio.Task[None] | None = None
@@ -125,10 +131,25 @@ class SessionPool:
         return await self._await_opening(self._opening)
 
     async def _await_opening(self, opening: asyncio.Task[Session]) -> Session:
-        await asyncio.wait({opening})
+        callers = self._callers_by_opening
+        if opening not in callers:
+            callers[opening] = 0
+            opening.add_done_callback(callers.pop, context=Context())
+        callers[opening] += 1
+        try:
+            await asyncio.wait({opening})
+        finally:
+            if opening in callers:
+                callers[opening] -= 1
         if opening.cancelled():
             raise ClientClosed("the client was closed")
         return opening.result()
+
+    def cancel_unawaited_openings(self) -> None:
+        """End the openings for which no call waits any longer, because on a silent store they would delay the client's closing."""
+        for opening, callers in self._callers_by_opening.items():
+            if callers == 0 and opening.cancel() and opening is self._opening:
+                self._opening = None
 
     async def _open_shared(self) -> Session:
         try:
@@ -136,27 +157,39 @@ class SessionPool:
             self._retire_if_copy_is_idle()
             return self._shared
         finally:
-            self._opening = None
+            if self._opening is find_running_task():
+                self._opening = None
 
     def _retire_if_copy_is_idle(self) -> None:
         """Let an unpickled client give up its session when that is idle, so that many finished copies cause no renewals."""
         if self._settings.is_copy and self._shared is not None:
             self._shared.retire_when_idle()
 
-    async def _open_session(self, ttl: float, transit_ms: int | None = TRANSIT_MS) -> Session:
-        """Open a session, naming the cluster used so far. Its silence plus `transit_ms` is sent too, unless that is None."""
+    async def _open_session(self, ttl: float) -> Session:
+        """Open a session within the client's `timeout`, however many requests that takes."""
+        give_up_at = self._requester.clock.now() + self._settings.timeout
         if (known := self._settings.known_cluster) is None:
-            return (await self._request_session(ttl))[0]
+            return (await self._request_session(ttl, give_up_at))[0]
+        return await self._open_at_cluster(ttl, give_up_at, known)
+
+    async def _open_at_cluster(
+        self,
+        ttl: float,
+        give_up_at: float,
+        known: KnownCluster,
+        transit_ms: int | None = TRANSIT_MS,
+    ) -> Session:
+        """Open a session, naming the cluster used so far. Its silence plus `transit_ms` is sent too, unless that is None."""
         silence_ms, named = known.measure_silence_ms(), known.id  # the id last, as threads race
         silence_ms = None if silence_ms is None or transit_ms is None else silence_ms + transit_ms
         try:
-            session, final = await self._request_session(ttl, named, silence_ms)
+            session, final = await self._request_session(ttl, give_up_at, named, silence_ms)
         except Refused as refusal:
             if named is None or refusal.code not in (Code.BAD_REQUEST, Code.CONFLICT):
                 raise
             if silence_ms is not None:  # the cluster may be at format level 9
-                return await self._open_session(ttl, None)
-            return await self._open_at_older_cluster(ttl, known)
+                return await self._open_at_cluster(ttl, give_up_at, known, None)
+            return await self._open_at_older_cluster(ttl, give_up_at, known)
         told = decode_response(final.response.body, ReceivedLease).cluster_id
         session.on_cluster_id = partial(known.learn, named)
         session.on_cluster_id(told, final.response.sent_at)
@@ -164,23 +197,25 @@ class SessionPool:
         if is_late and told is None and transit_ms:
             # The request has understated the silence, so a replacement may have taken this client for a stray.
             session.stop_accepting_acquires()
-            return await self._open_session(ttl, 2 * transit_ms)
+            return await self._open_at_cluster(ttl, give_up_at, known, 2 * transit_ms)
         if named is None and known.id is not None and (final.may_have_acted or told != known.id):
             # The endpoints may lead to two clusters, and a hedge may have opened this session at both.
             session.stop_accepting_acquires()
-            return await self._open_session(ttl)
+            return await self._open_at_cluster(ttl, give_up_at, known)
         if named is not None and told is None:
             known.report_replacement(final.response.endpoint)
         return session
 
-    async def _open_at_older_cluster(self, ttl: float, known: KnownCluster) -> Session:
+    async def _open_at_older_cluster(
+        self, ttl: float, give_up_at: float, known: KnownCluster
+    ) -> Session:
         """Open a session at a cluster too old to check cluster ids, and decide locally whether it is the `known` cluster.
 
         A cluster without an id is trusted if a verification period, other than the one from its founding, covers all keys.
         """
-        listing = (await self._send(ListPeriodsBody())).response
+        listing = (await self._send(ListPeriodsBody(), give_up_at)).response
         periods = [] if listing.code else decode_response(listing.body, PeriodsView).periods
-        session, final = await self._request_session(ttl)
+        session, final = await self._request_session(ttl, give_up_at)
         told = decode_response(final.response.body, ReceivedLease).cluster_id
         deliberate = [each.prefix for each in periods if each.operator != FOUNDER]
         if told is None and "" in deliberate:
@@ -191,17 +226,29 @@ class SessionPool:
             known.report_replacement(final.response.endpoint)
         return session
 
-    async def _send(self, request: Request) -> FinalResponse:
-        give_up_at = self._requester.clock.now() + self._settings.timeout
-        return await self._requester.send_and_retry(request, give_up_at=give_up_at)
+    async def _send(self, request: Request, give_up_at: float) -> FinalResponse:
+        now = self._requester.clock.now()
+        give_up_at = find_end_of_step(give_up_at, now, self._settings.timeout)
+        final = await self._requester.send_and_retry(
+            request, give_up_at=give_up_at, on_failure=self._record_opening_failure
+        )
+        self.last_opening_failure = ""
+        return final
+
+    def _record_opening_failure(self, message: str) -> None:
+        self.last_opening_failure = message
 
     async def _request_session(
-        self, ttl: float, cluster_id: str | None = None, silence_ms: int | None = None
+        self,
+        ttl: float,
+        give_up_at: float,
+        cluster_id: str | None = None,
+        silence_ms: int | None = None,
     ) -> tuple[Session, FinalResponse]:
         session_id = self._new_session_id()
         ttl_ms, owner = round(ttl * MS_PER_SECOND), self._settings.shown_owner
         request = OpenSessionBody(ttl_ms, session_id, owner, cluster_id, silence_ms)
-        final = await self._send(request)
+        final = await self._send(request, give_up_at)
         response = final.response
         if response.code is not None:
             raise error_from_response(response)
@@ -241,6 +288,7 @@ class SessionPool:
         """Restart the sessions' tasks on the running event loop after the previous loop has ended."""
         self._background = BackgroundTasks()
         self._opening = self._ending = None
+        self._callers_by_opening = {}
         for session in list(self._open):
             session.resume_on_new_loop(self._background)
             self._track_open_session(session)

@@ -38,8 +38,8 @@ async def _conclude_without_open_tries(
     return FinalResponse(response, tries.state.may_have_acted)
 
 
-async def _send_and_forget_other_tries(pool: SessionPool, request: Any) -> FinalResponse:
-    return FinalResponse((await _send(pool, request)).response, may_have_acted=False)
+async def _send_and_forget_other_tries(pool: SessionPool, *arguments: Any) -> FinalResponse:
+    return FinalResponse((await _send(pool, *arguments)).response, may_have_acted=False)
 
 
 def _keep_place_of_last_try(waiter: Waiter, *, is_granted: bool) -> None:
