@@ -92,7 +92,9 @@ def load_credentials() -> Credentials:
 
 def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> holdfast.AsyncClient:
     """Create a client for `endpoints`, or exit if the address is invalid, an in-memory store, or a missing SQL store."""
-    return _create_client(holdfast.connect, endpoints, ttl=ttl, owner=owner)
+    client = _create_client(holdfast.connect, endpoints, ttl=ttl, owner=owner)
+    client._cores.first.sessions.has_private_loop = True  # noqa: SLF001 - no option, as only the command needs it
+    return client
 
 
 def connect_blocking(endpoints: str) -> holdfast.Client:

@@ -129,6 +129,7 @@ class ClientCores:
         """Serve only `loop`, whichever loop runs on the calling threads. The blocking client does so."""
         self._takes_loops = False
         self.first.loop.bind(loop)
+        self.first.sessions.has_private_loop = True
 
     def find(self) -> ClientCore:
         """Return the core of the running event loop. Return the first core if no loop runs, or a closed client has none for it."""

@@ -63,6 +63,10 @@ STALLED_MESSAGE: Final = (
     "; the event loop was blocked, or the process paused, for at least %.1f s. In an `async def`, make blocking calls "
     "through asyncio.to_thread"
 )
+PAUSED_MESSAGE: Final = (
+    "; the process was paused, or none of its other threads could run, for at least %.1f s"
+)
+"""The same for an event loop that runs no code of the application, such as that of a blocking client."""
 
 
 class SessionProtocol(Protocol):
@@ -97,7 +101,8 @@ class SessionProtocol(Protocol):
 class LeaseKeeper:
     """Renews one session's lease and warns its holders before an expiry.
 
-    `on_renewed` is called at each renewal with the seconds that were left of the lease.
+    `on_renewed` is called at each renewal with the seconds that were left of the lease. `has_private_loop` says that no code of
+    the application runs on the event loop.
     """
 
     def __init__(
@@ -106,11 +111,14 @@ class LeaseKeeper:
         requester: Requester,
         lease: Lease,
         on_renewed: Callable[[float], object] | None,
+        *,
+        has_private_loop: bool = False,
     ) -> None:
         self.lease = lease
         self.is_at_risk: bool = False
         """Whether the holders have been warned since the last successful renewal."""
         self._last_failure = ""
+        self._stall_message = PAUSED_MESSAGE if has_private_loop else STALLED_MESSAGE
         self._wake_at = math.inf
         self._stalled_seconds = 0.0
         self._session = session
@@ -156,13 +164,13 @@ class LeaseKeeper:
             )
 
     def explain_expiry(self) -> str:
-        """Return why the lease has run out. A monitor that woke late is the evidence of a blocked event loop."""
+        """Return why the lease has run out. A monitor that woke late is the evidence of a pause or a blocked event loop."""
         failed, message = self.lease.renewals_failed, LEASE_EXPIRED_MESSAGE
         if failed:
             message += f" ({failed} attempts failed, last: {self._last_failure})"
         stalled = max(self._stalled_seconds, self._clock.now() - self._wake_at)
         if stalled > self.lease.ttl * RENEW_TRY_FRACTION:
-            message += STALLED_MESSAGE % stalled
+            message += self._stall_message % stalled
         return message
 
     async def _sleep_until_renewal(self) -> None:

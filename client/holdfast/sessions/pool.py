@@ -75,6 +75,8 @@ class SessionPool:
         self.is_collected: bool = False
         self.last_opening_failure: str = ""
         """Why the latest try to open a session has failed, for a call that cannot wait for the opening to end."""
+        self.has_private_loop: bool = False
+        """Whether no code of the application runs on the event loop, as in a blocking client or the command."""
         self.on_all_closed: Callable[[], Awaitable[None]] | None = None
         """A callback that closes the connections after all sessions have closed."""
         self._ending: asyncio.Task[None] | None = None
@@ -261,6 +263,7 @@ class SessionPool:
             callbacks=self._background,
             registry=self._holds,
             on_renewed=self._settings.on_renewed,
+            has_private_loop=self.has_private_loop,
         )
         if self.is_closed:
             await self._close_session(session)

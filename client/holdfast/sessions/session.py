@@ -99,11 +99,12 @@ class Session:
         callbacks: BackgroundTasks,
         registry: HoldRegistry,
         on_renewed: Callable[[float], object] | None = None,
+        has_private_loop: bool = False,
     ) -> None:
         """Wrap a session that the cluster has opened, and start renewing it.
 
         `request_timeout` limits the retries of one call, in seconds. `callbacks` outlives the session. `registry` has the
-        holds of all sessions of the client. `on_renewed` gets the seconds that remained at each renewal.
+        holds of all sessions of the client. `LeaseKeeper` describes `on_renewed` and `has_private_loop`.
         """
         self.id: Final = session_id
         self.lease: Final = lease
@@ -125,7 +126,9 @@ class Session:
         """Whether no such task has succeeded during the last wait for one on this event loop, or since."""
         self.is_ended_by_client: bool = False
         """Whether the client, rather than the cluster, has ended the session. It then sends releases of its own."""
-        self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
+        self._keeper = LeaseKeeper(
+            self, requester, lease, on_renewed, has_private_loop=has_private_loop
+        )
         self._revivals: RevivalSearch | None = None
         if getattr(requester.transport, "can_go_back", False):
             self._revivals = RevivalSearch(requester, session_id, lease.ttl, self._holds, self.ids)
