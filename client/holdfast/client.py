@@ -58,9 +58,10 @@ from holdfast.runtime.mistakes import (
     detect_unawaited_calls,
     refuse_plain_with,
 )
+from holdfast.sessions import by_key
 from holdfast.sessions.evidence import record_call
-from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.holds import HoldRegistry, log_nothing_released
+from holdfast.sessions.hold import MANUAL
+from holdfast.sessions.holds import HoldRegistry
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
@@ -271,7 +272,7 @@ class AsyncClient(ClusterCalls):
         """Create a shared (read) lock, which admits any number of readers and no exclusive holder.
 
         A reader that arrives after a waiting writer queues behind it, unless its task or thread already reads the keys: it then
-        enters that lock again, as with `reentrant=True`. Concurrent readers have the same `fence`.
+        enters that lock again, with a grant of its own. Concurrent readers have the same `fence`.
 
         Args:
             keys: One key, or several that are granted atomically.
@@ -612,7 +613,7 @@ class AsyncClient(ClusterCalls):
             max_hold: Seconds after which the lock is lost even if it could be renewed.
 
         Returns:
-            True if the lock was acquired. False if it was unavailable, or the calling task or thread already holds it.
+            True if the lock was acquired. False if it was unavailable, or the calling task or thread still holds it.
             False does not mean that the work is done: the holder may have other work, so deliver the message again.
 
         Raises:
@@ -632,19 +633,19 @@ class AsyncClient(ClusterCalls):
         A task or thread that itself called `acquire_lock` for the key releases only its own hold. A `finally` after a failed
         acquire therefore cannot release another caller's lock, unless a thread pool runs the two calls on different threads.
 
+        After a lock on the key was lost, a release that could be the stale worker's frees no other worker's lock.
+
         Args:
-            key: The key or the grant.
+            key: The grant, or the key as it was passed to `acquire_lock`.
             failed: Whether to record the work as failed and keep its checkpoint, as an exception in a `with` block does.
 
         Returns:
             True if the cluster acknowledged the release. False if the lock was lost or not the caller's, which is logged, or
             if the release is still being retried in the background.
         """
-        core = self._current_core()
-        found = core.holds.find_hold_to_release(key, self._task_holder())
-        if failed and not isinstance(found, str):
-            found.mark_failed()
-        return self._release_lock(key, found)
+        holds = self._current_core().holds
+        plan = by_key.plan_release(holds, key, self._task_holder(), failed=failed)
+        return self._release_lock(key, plan)
 
     def grant_of(self, key: str) -> AsyncGrant | None:
         """Look up the caller's grant from `acquire_lock`, for example to read its fence.
@@ -657,11 +658,11 @@ class AsyncClient(ClusterCalls):
             key: The locked key.
 
         Returns:
-            The grant, or None if the caller never acquired the lock, has released it, or has lost it. After a loss, stop
-            this attempt, and deliver the message again.
+            The grant, or None if the caller never acquired the lock, has released it, has lost it, or cannot be told from a
+            worker that has lost it. After a loss, stop this attempt, and deliver the message again.
         """
-        hold = self._current_core().holds.find_own_hold(key, self._task_holder())
-        return cast("AsyncGrant | None", hold and hold.grant)
+        grant = by_key.find_own_grant(self._current_core().holds, key, self._task_holder())
+        return cast("AsyncGrant | None", grant)
 
     def report_late_write(self, stale: Stale) -> None:
         """Report that a resource rejected a stale write, so that the console, `history` and `explain` show it.
@@ -729,20 +730,23 @@ class AsyncClient(ClusterCalls):
         try:
             hold = await core.acquirer.acquire(keys, options, holder, MANUAL)
         except BaseException as error:
-            core.holds.note_refusal(record, holder)
+            by_key.note_refusal(core.holds, record, holder)
             if not isinstance(error, NotAcquired):
                 raise
             warn_if_in_doubt(error)
             return False
-        core.holds.finish_manual_acquire(hold, record, self)
+        by_key.note_grant(core.holds, hold, record, self)
         return True
 
-    async def _release_lock(self, key: str | Grant, found: ClientHold | str) -> bool:
-        if isinstance(found, str):
-            log_nothing_released(key, found)
+    async def _release_lock(self, key: str | Grant, plan: by_key.ReleasePlan) -> bool:
+        if plan.successor is not None:
+            self._current_core()  # as below
+            await plan.successor.release_innermost(MANUAL)
+        if isinstance(plan.own, str):
+            by_key.log_nothing_released(key, plan.own)
             return False
         self._current_core()  # a new loop resumes the sessions before the hold changes
-        return await found.release_innermost()
+        return await plan.own.release_innermost(plan.handle)
 
     def _task_holder(self) -> object:
         """Return the current task as the lock holder, or the thread for a call that is made outside any task."""

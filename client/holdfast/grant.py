@@ -96,6 +96,7 @@ class Grant:
             limit=limit,
         )
         hold.token, hold.time_limit, hold.hooks = token, bound, hooks
+        hold.grant = self
         wrap_hold(self, hold)
         hold.accept()
         hold.deliver()
@@ -288,7 +289,6 @@ def current_grant() -> Grant:
 def wrap_hold(grant: Grant, hold: ClientHold) -> None:
     """Fill in `grant` from the acquired lock `hold`. The client bypasses the constructor, because keyword arguments are slow."""
     response = hold.response
-    hold.grant = grant
     grant._hold = hold  # noqa: SLF001 - the constructor
     grant.token = response.token
     grant.fences = response.fences
@@ -298,6 +298,11 @@ def wrap_hold(grant: Grant, hold: ClientHold) -> None:
     grant.previous_horizon = response.previous_horizon
     grant.checkpoint_by_key = response.checkpoint_by_key
     grant.limit = response.limit
+
+
+def detach_from_hold(grant: Grant) -> None:
+    """Make `grant` a released one, although its lock stays held for other uses."""
+    wrap_hold(grant, hold_of(grant).build_released_copy())
 
 
 def hold_of(grant: Grant) -> ClientHold:

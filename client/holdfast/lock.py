@@ -7,8 +7,10 @@ and the block raises `LockLost`. Other cancellations pass through unchanged, as 
 from __future__ import annotations
 
 import asyncio
+import threading
 import weakref
 from contextvars import ContextVar
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
@@ -21,6 +23,7 @@ from holdfast.runtime.mistakes import (
     detect_unawaited_calls,
     refuse_plain_with,
 )
+from holdfast.sessions.evidence import find_job_of
 from holdfast.sessions.ownership import is_in_context
 
 if TYPE_CHECKING:
@@ -51,12 +54,14 @@ class LockEntry:
 
     __slots__ = (
         "__weakref__",
+        "block_caller",
         "cancelling_before",
         "client",
         "driver",
         "has_cancelled",
         "hold",
         "is_block",
+        "outer_reads",
         "task",
     )
 
@@ -71,11 +76,25 @@ class LockEntry:
     def __init__(self, is_block: bool = True) -> None:
         self.is_block: bool = is_block
         self.has_cancelled: bool = False
+        self.block_caller: object = None
+        """The task or thread of a blocking `with`. Its hold forgets the caller if the block releases it early."""
+        self.outer_reads: tuple[ClientHold, ...] = ()
+        """Until a reader's `acquire()` runs in a temporary task: the shared locks that its calling task had."""
 
     @property
     def is_open(self) -> bool:
         """False if this entry came from `acquire()`, and the program has released its lock with `release_lock(grant)`."""
         return self.is_block or self in self.hold.users
+
+    @property
+    def is_forgettable(self) -> bool:
+        """Whether no `release()` of the lock object can mean this use any more."""
+        reentries = self.hold.reentries
+        return not self.is_open and not (reentries is not None and reentries.is_guessed(self))
+
+    def is_of(self, caller: object) -> bool:
+        """Return whether the task or thread `caller` has acquired this use's lock."""
+        return self.hold.caller is caller or self.block_caller is caller
 
     def cancel_task(self) -> None:
         """Cancel the body of an `async with` block, because its lock is lost."""
@@ -88,6 +107,12 @@ def _list_in_context(entry: LockEntry) -> LockEntry:
     earlier = [each for each in _listed.get()[:LISTED_ENTRIES_MAX] if each() not in (None, entry)]
     _listed.set((weakref.ref(entry), *earlier))
     return entry
+
+
+def _is_run_by_caller(hold: ClientHold) -> bool:
+    """Return whether the current code runs on the task or thread that has acquired `hold`."""
+    running = find_running_task() or threading.current_thread()
+    return running is hold.caller or running is getattr(hold.holder, "thread", None)
 
 
 class SharableLock(ActsWhenUsed):
@@ -119,12 +144,12 @@ class SharableLock(ActsWhenUsed):
                 and (entry.is_block or not is_block)
             ):
                 # A blocking acquire may have run in a copy of its caller's context, so an inherited use proves nothing.
-                is_own = entry.hold.record is None or entry.hold.caller is caller
+                is_own = entry.hold.record is None or entry.is_of(caller)
                 if is_own and entry.is_open:
                     return entry
         entries = list(self._entries)
         for entry in reversed(entries):
-            is_own = entry.hold.caller is caller and entry.is_open
+            is_own = entry.is_of(caller) and entry.is_open
             if is_own and (isinstance(caller, asyncio.Task) or is_in_context(entry.hold)):
                 return entry
         for entry in entries:
@@ -134,7 +159,7 @@ class SharableLock(ActsWhenUsed):
 
     def _forget_released(self) -> None:
         for entry in list(self._entries):
-            if not entry.is_open:
+            if entry.is_forgettable:
                 self._entries.pop(entry, None)
         self._prune_at = 2 * len(self._entries)
 
@@ -158,9 +183,29 @@ class SharableLock(ActsWhenUsed):
             raise RuntimeError(
                 "the caller's acquire of this lock object failed, so it has nothing to release"
             )
+        entry = self._find_stale_entry(entry) or entry
+        hold = entry.hold
+        if hold.reentries is not None:
+            hold.reentries.correct_guess(hold, entry)
+            if not _is_run_by_caller(hold):
+                acquires: list[object] = [it for it in list(self._entries) if not it.is_block]
+                hold.reentries.note_release_by_other(hold, acquires)
         if failed:
-            entry.hold.mark_failed()
+            hold.mark_failed()
         return entry
+
+    def _find_stale_entry(self, found: LockEntry) -> LockEntry | None:
+        """Return an unreleased use whose lock has ended, if `found` is the caller's only because a pool has reused its thread."""
+        job = find_job_of(found.hold)
+        if job is None or len(self._entries) == 1 or not job.has_left_its_context():
+            return None
+        earlier = takewhile(lambda each: each is not found, list(self._entries))
+        for entry in earlier:
+            # The store's grant of an exclusive lock proves the loss before a renewal reports it.
+            is_superseded = found.hold.response.mode == "exclusive" and entry.hold is not found.hold
+            if entry.is_open and (is_superseded or entry.hold.state == "lost"):
+                return entry
+        return None
 
     if not TYPE_CHECKING:  # a type checker must go on refusing a lock as a decorator
 
@@ -216,18 +261,27 @@ class Lock(SharableLock, Generic[G]):
             ValueError: `wait` is invalid.
         """
         # The caller is noted now, because `asyncio.wait_for` may run the rest in a task of its own.
-        return self._acquire(find_running_task(), self._list_entry(is_block=False), wait)
+        caller, entry = find_running_task(), self._list_entry(is_block=False)
+        if caller is not None and self._options.is_reader:
+            holds = self._client._current_core().holds  # noqa: SLF001 - the client's interface for its locks
+            entry.outer_reads = tuple(holds.list_read_holds(self._keys, self._options, caller))
+        return self._acquire(caller, entry, wait)
 
     async def _acquire(
         self, caller: object, entry: LockEntry, wait: Duration | Inherited | None
     ) -> G:
-        caller = caller or asyncio.current_task()
+        task = asyncio.current_task()
+        caller = caller or task
         try:
             _list_in_context(entry)  # this may be another task
             grant = await self.__aenter__(entry, override_wait(self._options, wait))
         except BaseException:
             self._note_refusal(caller)
             raise
+        finally:
+            entry.outer_reads = ()
+        if caller is not task and entry.hold.holder is task:
+            self._client._current_core().holds.give_to_caller(entry.hold, caller)  # noqa: SLF001 - as above
         self._forget_refusal(caller)
         return grant
 
@@ -265,13 +319,13 @@ class Lock(SharableLock, Generic[G]):
         if not core.requester.admission.places.has_room():
             await core.acquirer.wait_for_free_place(options.wait_seconds)
         entry.hold = await core.acquirer.acquire(
-            self._keys, options, task, entry, entry.cancel_task
+            self._keys, options, task, entry, entry.cancel_task, None, entry.outer_reads
         )
         self._entries[entry] = None
         entry.cancelling_before = task.cancelling()
         if self._refused is not None:
             self._forget_refusal(task)
-        return entry.hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
+        return entry.hold.find_grant(entry)  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
     async def __aexit__(
         self,

@@ -117,13 +117,41 @@ async def test_nested_reader_enters_its_own_lock_only_while_a_writer_waits(
         writing = asyncio.create_task(writer.acquire_lock(key, wait=30.0))
         await queue_is(key, 1)
         async with reader.shared(key, wait=wait) as inner:
-            assert inner is outer
+            assert inner.token == outer.token
         with pytest.raises(holdfast.NotAcquired) as refused:
             await reader.shared([key, f"{key}/more"], wait=wait).acquire()
         assert refused.value.code == ("held" if wait == 0 else "deadlock")
         lock = await reader.read_lock(key)
         assert ([each.token for each in lock.holders], lock.queue_length) == ([outer.token], 1)
     assert await writing
+
+
+@pytest.mark.parametrize("is_gathered", [False, True])
+async def test_reader_that_cannot_enter_waits_only_if_its_wait_can_end(
+    clients: Clients, key: str, queue_is: QueueIs, is_gathered: bool
+) -> None:
+    reader = clients()
+
+    async def write() -> None:
+        async with clients().lock(key, wait=30.0):
+            pass
+
+    async def release_behind_the_reader(grant: holdfast.Grant) -> None:
+        await queue_is(key, 2)
+        await reader.release_lock(grant)
+
+    acquiring = reader.shared(key).acquire()
+    first = await (asyncio.create_task(acquiring) if is_gathered else acquiring)
+    writing = asyncio.create_task(write())
+    await queue_is(key, 1)
+    second = await reader.shared(key).acquire()
+    await reader.release_lock(first)
+    with pytest.raises(holdfast.Deadlock):
+        await reader.shared(key, wait=None).acquire()
+    releasing = asyncio.create_task(release_behind_the_reader(second))
+    async with reader.shared(key, wait=30.0) as third:
+        assert third.token > second.token
+    await asyncio.gather(writing, releasing)
 
 
 async def test_nested_reader_waits_for_a_further_key_behind_that_keys_writer(
@@ -162,7 +190,7 @@ async def test_blocking_nested_reader_passes_a_writer_of_several_keys(
             writing = asyncio.run_coroutine_threadsafe(write(), loop)
             asyncio.run_coroutine_threadsafe(queue_is(key, 1), loop).result(30.0)
             with reader.shared(key, wait=30.0) as inner:
-                assert inner is outer
+                assert inner.token == outer.token
             assert not writing.done()
         return writing
 

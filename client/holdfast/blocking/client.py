@@ -67,9 +67,9 @@ from holdfast.runtime.functions import (
 from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
-from holdfast.sessions import holds
-from holdfast.sessions.evidence import record_call, record_release, remember_request
-from holdfast.sessions.hold import MANUAL, ClientHold
+from holdfast.sessions import by_key, holds
+from holdfast.sessions.evidence import record_call, remember_request
+from holdfast.sessions.hold import MANUAL
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
@@ -386,11 +386,11 @@ class Client(BlockingClusterCalls):
         hold = None
         try:
             hold = thread.driver.acquire(keys, options, holder, MANUAL)
-            registry.finish_manual_acquire(hold, record, self)
+            by_key.note_grant(registry, hold, record, self)
         except BaseException as error:
             if hold is not None:
                 thread.driver.give_back(hold, MANUAL)
-            registry.note_refusal(record, caller)
+            by_key.note_refusal(registry, record, caller)
             if not isinstance(error, NotAcquired):
                 raise
             warn_if_in_doubt(error)
@@ -403,29 +403,29 @@ class Client(BlockingClusterCalls):
         """Release a lock that `acquire_lock` acquired, from any thread or signal handler."""
         thread, caller = self._loop_thread_if_running(), self._find_caller()
         if thread is None:
-            found: ClientHold | str = (
-                holds.NOT_HELD_MESSAGE if not self._is_child else holds.NOT_HELD_AFTER_FORK_MESSAGE
-            )
-        else:
-            found = thread.core.holds.find_hold_to_release(key, caller, find_lookup_moment())
-        if thread is None or isinstance(found, str):
-            holds.log_nothing_released(key, str(found))
+            is_child = self._is_child
+            reason = by_key.NOT_HELD_AFTER_FORK_MESSAGE if is_child else by_key.NOT_HELD_MESSAGE
+            by_key.log_nothing_released(key, reason)
             return False
-        if failed:
-            found.mark_failed()
-        if found.record is not None:
-            record_release(found.record, caller)
-        return thread.driver.release_innermost(found)
+        registry = thread.core.holds
+        plan = by_key.plan_release(registry, key, caller, find_lookup_moment(), failed=failed)
+        if plan.successor is not None:
+            thread.driver.release_innermost(plan.successor, MANUAL)
+        if isinstance(plan.own, str):
+            by_key.log_nothing_released(key, plan.own)
+            return False
+        by_key.note_own_release(registry, plan.own, caller)
+        return thread.driver.release_innermost(plan.own, plan.handle)
 
     @acts_for_task
     @share_docstring(AsyncClient.grant_of)
     def grant_of(self, key: str) -> BlockingGrant | None:
         """Return the grant of a lock that the caller took with `acquire_lock`, for example to read its fencing token."""
-        thread = self._loop_thread_if_running()
-        hold = thread and thread.core.holds.find_own_hold(
-            key, self._find_caller(), find_lookup_moment()
-        )
-        return cast("BlockingGrant | None", hold and hold.grant)
+        if (thread := self._loop_thread_if_running()) is None:
+            return None
+        caller, looked_up_at = self._find_caller(), find_lookup_moment()
+        grant = by_key.find_own_grant(thread.core.holds, key, caller, looked_up_at)
+        return cast("BlockingGrant | None", grant)
 
     @share_docstring(AsyncClient.report_late_write)
     def report_late_write(self, stale: Stale) -> None:

@@ -50,7 +50,7 @@ from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
 from holdfast.runtime.threads import is_serving_calls
-from holdfast.sessions.evidence import add_record
+from holdfast.sessions.evidence import ContextMark, add_record
 from holdfast.sessions.hold import MANUAL, ClientHold
 
 if TYPE_CHECKING:
@@ -179,9 +179,10 @@ class BlockingDriver:
         self, hold: ClientHold, user: object, thread: ThreadHolderIdentity, job: object
     ) -> bool:
         """Make a granted lock the caller's. Return False if its session has ended, or the client has closed, since the grant."""
-        if not hold.is_reentered:
+        if hold.reentries is None:
             hold.caller = find_calling_task() or thread
-            hold.job = job
+            if job is not None:
+                hold.job, hold.context_mark = job, ContextMark()
             if user is not MANUAL:  # `acquire_lock` has listed its call in the context already
                 hold.record = add_record(self._holds.client)
                 hold.record.hold = hold
@@ -189,7 +190,7 @@ class BlockingDriver:
             snapshots.warn_of_old_snapshot(hold)
         if self._thread.is_stopped:
             return False
-        return hold.enter_again(user) if hold.is_reentered else hold.enter(user)
+        return hold.enter(user) if hold.reentries is None else hold.enter_again(user)
 
     def give_back(self, hold: ClientHold, user: object) -> None:
         """Cancel the acquire, or release the lock, in the background when `user` has done no work under it. Safe to repeat."""
@@ -204,9 +205,9 @@ class BlockingDriver:
         if loss is not None:
             hold.report_loss_at_exit(loss, error)
 
-    def release_innermost(self, hold: ClientHold) -> bool:
-        """Release one level of a reentrant lock. Return True if the release was acknowledged or an outer block keeps the lock."""
-        return self.release_use(hold, hold.innermost_user())
+    def release_innermost(self, hold: ClientHold, handle: object) -> bool:
+        """End the use that `handle` names. Return True if the release was acknowledged or another user keeps the lock."""
+        return self.release_use(hold, hold.choose_user_to_end(handle))
 
     def release_use(self, hold: ClientHold, user: object) -> bool:
         """End the use of `user`. Return True if the release was acknowledged or another user keeps the lock."""

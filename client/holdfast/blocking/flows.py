@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from holdfast.blocking.lock import driver_and_holder
 from holdfast.grant import hold_of, running_grant
@@ -68,7 +68,7 @@ class LockScope:
         self.leave(None)
         self._driver, holder = driver_and_holder(client)
         self._hold = hold = self._driver.acquire(keys, options, holder, self)
-        self.grant = cast("Grant", hold.grant)
+        self.grant = hold.find_grant(self)
         return hold
 
     def begin_work(self) -> None:

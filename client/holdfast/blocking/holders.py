@@ -14,6 +14,7 @@ another holder waits like any other caller. The first row that applies gives the
     the thread holds a lock    and                                                       the holder
     of this context            another job has acquired it with `transaction=`           (see the last three rows)
     of this context            this job has acquired it, or a transaction keeps it       the holder of that lock
+    of this context            an earlier job has run in this very context               (see the last three rows)
     of this context            the call is reentrant, or has no wait and is no reader    the holder of that lock
     under its own identity     the thread runs an event loop, which a wait would block   the thread
     under its own identity                                                               a new identity
@@ -26,7 +27,7 @@ from typing import TYPE_CHECKING, cast
 
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity
-from holdfast.sessions.evidence import newest_record
+from holdfast.sessions.evidence import find_job_of, newest_record
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions
@@ -82,11 +83,14 @@ def _find_outer_holder(
 def _should_share_holder(hold: ClientHold, options: LockOptions, job: object) -> bool:
     """Return whether a call shares the holder of `hold`, a lock of its own context and thread.
 
-    The jobs of a pool may share their thread's context, as with `run_in_executor`. So a call that would wait shares the holder
-    only if its own job has acquired the lock, or an open transaction keeps it. So does a reader, which could otherwise pass a
-    waiting writer under another job's lock.
+    The jobs of a pool may share their thread's context, as with `run_in_executor`, and each is still a new caller. Only a job
+    that has inherited the context, as under `sync_to_async`, may continue another job: it can enter that job's lock again, but
+    neither waits as its holder nor passes a waiting writer under it.
     """
-    if hold.kept is not None and not hold.is_attempt:
-        return hold.job is job  # another job must name the transaction to share its lock
-    needs_own_job = (options.wait_seconds > 0 or options.is_reader) and not options.reentrant
-    return not needs_own_job or hold.job is job or hold.kept is not None
+    if hold.job is job:
+        return True
+    if hold.kept is not None:
+        return hold.is_attempt  # otherwise another job must name the transaction to share its lock
+    if (earlier := find_job_of(hold)) is not None and earlier.has_left_its_context():
+        return False
+    return options.reentrant or not (options.wait_seconds > 0 or options.is_reader)

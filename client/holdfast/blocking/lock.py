@@ -91,7 +91,12 @@ class BlockingLock(SharableLock, Generic[G]):
                 self._note_refusal(self._find_caller())
             raise
         self._entries[entry] = None
+        if entry.is_block:
+            entry.block_caller = entry.hold.caller
         # No call may follow the grant, not even `cast`: a signal handler that raises in it would strand the lock.
+        reentries = entry.hold.reentries
+        if reentries is not None and entry in reentries.grants:
+            return reentries.grants[entry]  # type: ignore[return-value]  # as below
         return entry.hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
     def __exit__(

@@ -121,7 +121,7 @@ class AcquireLoop:
     async def run(self) -> ClientHold:
         """Return the lock, or raise the reason why the caller does not get it."""
         if self._begun_request is None:
-            caller_name = self._steps.check_call(self._call)
+            caller_name = self._steps.check_call(self._call, self._may_queue)
             has_place = self._admission.places.try_enter()
         else:
             caller_name = self._begun_request.caller_name  # its thread has checked the call

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+import weakref
 from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -30,6 +31,7 @@ from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.hold import NO_HOOKS
 from holdfast.sessions.lease import HoldTimeLimit
+from holdfast.sessions.self_waits import raise_if_self_deadlock, waits_for_own_locks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,6 +72,8 @@ class AcquireCall(msgspec.Struct, frozen=True, eq=False):
     """The function that stops the user's code if the lock is lost."""
     started_at: float | None = None
     """The time from which the wait counts, if the call has already run an acquire loop."""
+    outer_reads: tuple[ClientHold, ...] = ()
+    """If a temporary task runs the `acquire()` of a reader: the shared locks that the calling task had when it called."""
 
 
 class AcquireSteps:
@@ -90,6 +94,8 @@ class AcquireSteps:
         self.holds: Final = holds
         self._clock = requester.clock
         self._names = TaskAndThreadNames()
+        self._unnamed_holders: weakref.WeakSet[object] = weakref.WeakSet()
+        """The holders that have made a request under another name than their own."""
         self._make_grant = make_grant
         store = settings.store
         self._detects_deadlocks = store is None or store.capabilities.store.startswith("memory")
@@ -101,7 +107,7 @@ class AcquireSteps:
         if self.sessions.is_closed:
             raise ClientClosed("the client was closed")
 
-    def check_call(self, call: AcquireCall) -> str:
+    def check_call(self, call: AcquireCall, may_queue: bool = True) -> str:
         """Raise if a key is invalid, or the caller would wait for its own lock. Thread-safe.
 
         Returns the name under which the store knows the calling task or thread: the `context` of the request.
@@ -115,9 +121,19 @@ class AcquireSteps:
                 self.holds.warn_once(MISSING_VALUE_MESSAGE, key)
         is_holding = self.holds.is_holding(call.holder)
         if is_holding:
-            self.holds.raise_if_self_deadlock(call.keys, call.options, call.holder, self.settings)
+            own = self.holds.list_holds_of_holder(call.keys, call.holder)
+            raise_if_self_deadlock(own, call.keys, call.options, call.holder, self.settings)
+            if may_queue and waits_for_own_locks(own, call.options):
+                # Under the holder's name, a cluster would refuse this wait as a deadlock.
+                self._unnamed_holders.add(call.holder)
+                return self._names.build_unused_name(call.holder, call.options.context)
         keeps_name = is_holding and self._detects_deadlocks
         return self._names.context_name_of(call.holder, call.options.context, keeps_name)
+
+    def is_known_to_store(self, hold: ClientHold, holder: object) -> bool:
+        """Return whether the store knows `hold` as a lock of `holder`, and refuses a wait of that holder for it."""
+        is_named = hold.holder is holder and holder not in self._unnamed_holders
+        return self._detects_deadlocks and is_named
 
     # -- opening a session
 
@@ -227,6 +243,7 @@ class AcquireSteps:
                 hold.time_limit = _build_time_limit(options, self._clock.now())
         if hold.hooks is not NO_HOOKS:
             hold.context = copy_context()
+        hold.grant = grant
         wrap_hold(grant, hold)
 
     def allocate_grant(self, options: LockOptions) -> Grant:

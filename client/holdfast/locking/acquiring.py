@@ -18,14 +18,15 @@ A *nested reader* must never queue for a key that it already reads:
     time 2  the function's helper takes k as a reader; in the queue it would wait for the writer, and so for itself
 
 So it first asks without queueing, which gives it a lock of its own unless something is in its way. If it is refused for waiters,
-it enters the caller's lock. If no lock of the caller has all its keys, it gets `Deadlock` instead of waiting behind the writer.
+it enters a lock of the caller that has all its keys and still admits readers (`sessions/reentries.py`). Otherwise it may queue only
+if its wait can end without the caller (`sessions/self_waits.py`), and gets `Deadlock` if not.
 """
 
 from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -40,6 +41,8 @@ from holdfast.protocol.bodies import ReadLocksBody
 from holdfast.results.parsing import parse_lock_info
 from holdfast.runtime.logs import log
 from holdfast.sessions.hold import MANUAL
+from holdfast.sessions.reentries import Reentries
+from holdfast.sessions.self_waits import can_be_waited_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -55,6 +58,10 @@ _TEMPORARY_CODES: Final = (wire.Code.HELD, wire.Code.CLOSED)
 _OWN_READER_MESSAGE: Final = (
     "the caller already reads {!r}, for which a writer waits, so this lock would wait for itself; take that key and the "
     "further ones in separate shared locks, or all of them in the outer lock"
+)
+_ENDED_READER_MESSAGE: Final = (
+    "the caller already reads {!r}, for which a writer waits, and the outer use of that lock has ended, so this lock would "
+    "wait for itself; release the earlier locks first, or give a finite wait if another task or thread releases them"
 )
 
 
@@ -88,16 +95,17 @@ class Acquirer:
         user: object,
         stop_body: Callable[[], object] | None = None,
         takeover: Takeover | None = None,
+        outer_reads: tuple[ClientHold, ...] = (),
     ) -> Coroutine[Any, Any, ClientHold]:
         """Acquire `keys`, and return the lock, which `user` has entered. `AcquireCall` describes the arguments.
 
         A blocking caller passes a `takeover`, and must enter the lock itself.
         """
-        call = AcquireCall(keys, options, holder, user, stop_body)
+        call = AcquireCall(keys, options, holder, user, stop_body, None, outer_reads)
         if tracing.recorder is not None:
             work = partial(self._reuse_or_request, call, takeover)
             return tracing.recorder.trace_acquire(work, keys, _expects_refusals(call))
-        if options.reentrant or self._holds.by_key:  # every lender is in that index
+        if options.reentrant or outer_reads or self._holds.by_key:  # every lender is in that index
             return self._reuse_or_request(call, takeover)
         if options.mode == "shared" and self._holds.is_holding(holder):  # perhaps a nested reader
             return self._reuse_or_request(call, takeover)
@@ -107,10 +115,10 @@ class Acquirer:
         lenders = self._holds.find_lenders(call.keys, call.options, call.holder)
         if lenders and any(key not in lenders for key in call.keys):
             return await self._borrow_and_request_rest(call, takeover, lenders)
-        held = self._find_hold_to_enter(call, lenders)
-        if held is not None and _try_to_enter(held, call, takeover):
+        held = self._enter_own_hold(call, takeover, lenders)
+        if held is not None:
             return held
-        if self._holds.list_read_holds(call.keys, call.options, call.holder):
+        if call.outer_reads or self._holds.list_read_holds(call.keys, call.options, call.holder):
             return await self._acquire_for_nested_reader(call, takeover)
         return await AcquireLoop(self.steps, call, takeover).run()
 
@@ -124,23 +132,40 @@ class Acquirer:
         except NotAcquired as refusal:
             # The caller's locks are looked up again, because they may have ended meanwhile.
             own = self._holds.list_read_holds(call.keys, call.options, call.holder)
-            for hold in own if _is_only_behind_waiters(refusal) else ():
-                has_all_keys = set(call.keys) <= set(hold.response.keys)
-                if has_all_keys and _try_to_enter(hold, call, takeover):
-                    return hold
+            if _is_only_behind_waiters(refusal):
+                for hold in (*own, *call.outer_reads):
+                    if self._enter_as_reader(hold, call, takeover):
+                        return hold
             if refusal.code not in _TEMPORARY_CODES or call.options.wait_seconds <= 0:
                 raise
             has_waiters = refusal.queue_length > 0
-        if has_waiters and not self._requester.admission.capacity.detects_deadlocks:
+        if has_waiters:
             await self._raise_if_writer_waits(call, own)
         return await AcquireLoop(self.steps, replace(call, started_at=started_at), takeover).run()
 
+    def _enter_as_reader(
+        self, hold: ClientHold, call: AcquireCall, takeover: Takeover | None
+    ) -> bool:
+        """Let a nested reader enter `hold` with a grant of its own. Return False if the lock does not admit it."""
+        has_all_keys = set(call.keys) <= set(hold.response.keys)
+        if not (has_all_keys and hold.remaining() > 0.0 and hold.admits_readers):
+            return False
+        return _try_to_enter(hold, call, takeover, self._build_grant(hold, call))
+
     async def _raise_if_writer_waits(self, call: AcquireCall, own: list[ClientHold]) -> None:
-        """Raise `Deadlock`, as a cluster would, if a writer waits for a key of `call` that a block of the caller reads."""
-        read_keys = {key for hold in own if hold.has_running_block for key in hold.response.keys}
-        for key in sorted(read_keys.intersection(call.keys)):
+        """Raise `Deadlock`, unless the store will, if a writer waits for a lock of the caller that `call` cannot wait for."""
+        hold_by_key = {
+            key: hold
+            for hold in own
+            if not can_be_waited_for(hold, call.options)
+            and not self.steps.is_known_to_store(hold, call.holder)
+            for key in hold.response.keys
+        }
+        for key in sorted(hold_by_key.keys() & call.keys):
             if await self._is_writer_behind_readers(key):
-                raise Deadlock(_OWN_READER_MESSAGE.format(key), keys=call.keys)
+                is_open = hold_by_key[key].admits_readers
+                message = _OWN_READER_MESSAGE if is_open else _ENDED_READER_MESSAGE
+                raise Deadlock(message.format(key), keys=call.keys)
 
     async def _is_writer_behind_readers(self, key: str) -> bool:
         """Return whether the store shows a writer that waits for the readers of `key`. A failed read is no evidence."""
@@ -163,30 +188,42 @@ class Acquirer:
         hold = await self._reuse_or_request(replace(call, keys=rest), takeover)
         for lender in lenders.values():
             hold.borrow_from(lender)
-        _show_borrowed_keys(cast("Grant", hold.grant), call.keys, lenders)
+        _show_borrowed_keys(hold.find_grant(call.user), call.keys, lenders)
         return hold
 
-    def _find_hold_to_enter(
-        self, call: AcquireCall, lenders: dict[str, ClientHold]
+    def _enter_own_hold(
+        self, call: AcquireCall, takeover: Takeover | None, lenders: dict[str, ClientHold]
     ) -> ClientHold | None:
-        """Return one lock of the caller that covers all the keys and may be entered again, or None. A lender gets a new grant."""
+        """Enter a lender, or the caller's lock with `reentrant=True`, if it covers all the keys. Return that lock, or None."""
         has_single_lender = len(set(lenders.values())) == 1
         if has_single_lender or (lenders and isinstance(call.options, BorrowingOptions)):
             lender = max(lenders.values(), key=lambda each: each.token)
             for other in lenders.values():
                 lender.borrow_from(other)
-            grant = self.steps.allocate_grant(call.options)
-            wrap_hold(grant, lender)
+            grant = self._build_grant(lender, call)
             _show_borrowed_keys(grant, call.keys, lenders)
-            return lender
-        if call.options.reentrant:
-            return self._holds.find_reenterable(call.keys, call.options, call.holder)
-        return None
+            return lender if _try_to_enter(lender, call, takeover, grant) else None
+        if not call.options.reentrant:
+            return None
+        held = self._holds.find_reenterable(call.keys, call.options, call.holder)
+        if held is None:
+            return None
+        innermost = next(reversed(held.list_running_users()), None)
+        return held if _try_to_enter(held, call, takeover, held.find_grant(innermost)) else None
+
+    def _build_grant(self, hold: ClientHold, call: AcquireCall) -> Grant:
+        grant = self.steps.allocate_grant(call.options)
+        wrap_hold(grant, hold)
+        return grant
 
 
-def _try_to_enter(held: ClientHold, call: AcquireCall, takeover: Takeover | None) -> bool:
+def _try_to_enter(
+    held: ClientHold, call: AcquireCall, takeover: Takeover | None, grant: Grant
+) -> bool:
     """Enter a lock of the caller again, or leave that to a blocking caller's thread. Return False if it has just ended."""
-    held.is_reentered = True
+    if held.reentries is None:
+        held.reentries = Reentries()
+    held.reentries.add(held, call.user, grant)
     held.is_unclean_on_error |= call.options.unclean_on_error
     if takeover is not None or held.enter_again(call.user, call.stop_body):
         return True

@@ -64,11 +64,19 @@ class TaskAndThreadNames:
         if known is not None and (keeps_name or known[2] == note):
             return known[1]
         number = next(self._numbers) if known is None else known[0]
-        kind = "task" if isinstance(holder, asyncio.Task) else "thread"
-        name = f"{kind} {number}"
-        shown = name if note is None else f"{note} ({name})"
+        shown = _format_name(holder, number, note)
         self._names[weakref.ref(holder, self._names.pop)] = (number, shown, note)
         return shown
+
+    def build_unused_name(self, holder: object, note: str | None) -> str:
+        """Return a name for one request of a task or thread, which the cluster cannot connect with its other requests."""
+        return _format_name(holder, next(self._numbers), note)
+
+
+def _format_name(holder: object, number: int, note: str | None) -> str:
+    kind = "task" if isinstance(holder, asyncio.Task) else "thread"
+    name = f"{kind} {number}"
+    return name if note is None else f"{note} ({name})"
 
 
 def check_context_label(note: str | None) -> str | None:

@@ -3,6 +3,9 @@
 Begin with `session.py`, which follows a hold from its request to its release. `handover.py` says who owns a grant at each moment,
 `lease_keeper.py` renews the lease, and `pool.py` chooses the session of an acquire.
 
+Two rules say whose lock a hold is. A handle ends only the use for which it was given, and only once (`reentries.py`). Where a call
+by key could come from a stale worker or from its successor, the client takes the safe side (`by_key.py`, `lost_locks.py`).
+
 Mistakes to avoid:
 * Closing a session too early. A close frees all its keys, and tells the next holders that the work was finished. So first send the
   pending cancels and the releases that report a failure. Never close a session with which a caller has lost a lock, because that

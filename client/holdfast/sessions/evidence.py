@@ -6,8 +6,8 @@ calls are also *remembered* for their task or thread:
 
     event                                         evidence
     any `acquire_lock`                            a record in the current context (`record_call`)
-    it is granted                                 the lock names that record (`HoldRegistry.finish_manual_acquire`)
-    it is refused                                 it is remembered, and its key object is kept (`HoldRegistry.note_refusal`)
+    it is granted                                 the lock names that record (`by_key.note_grant`)
+    it is refused                                 it is remembered, and its key object is kept (`by_key.note_refusal`)
     a task makes it with the blocking client      it is remembered
     ... and a pool's thread runs it               its record is *private*: it says nothing about other tasks
     a blocking caller releases its own lock       a further record, the *release marker* (`record_release`)
@@ -31,6 +31,7 @@ import weakref
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from holdfast.runtime.contexts import find_pool_job
 from holdfast.sessions.hold import AcquireRecord
 
 if TYPE_CHECKING:
@@ -49,10 +50,55 @@ newest_record: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars
     "holdfast acquire record", default=None
 )
 """The head of the current context's list. Walk it with a loop, because an abandoned generator can swallow Ctrl-C."""
-probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
+_probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
 """A variable that is set only for its token, which the same context accepts, and none of its copies."""
 moments: Final = itertools.count(1)
 """A counter that orders the remembered calls and the lookups of the blocking client's methods."""
+
+
+class ContextMark:
+    """Recognizes the very context in which it was created. It keeps that context alive."""
+
+    __slots__ = ("_token",)
+
+    def __init__(self) -> None:
+        self._token = _probe.set(None)
+
+    def is_current(self) -> bool:
+        """Return whether the code runs in the marked context itself, rather than in a copy or in another one."""
+        try:
+            _probe.reset(self._token)
+        except (ValueError, RuntimeError):
+            return False
+        self._token = _probe.set(None)  # a token works only once
+        return True
+
+
+class PoolJob(NamedTuple):
+    """The job of a `ThreadPoolExecutor` that has made a call, and the context in which it has run."""
+
+    identity: object
+    context: ContextMark
+
+    def has_left_its_context(self) -> bool:
+        """Return whether the current code is a later job that shares this job's context only because it shares its thread.
+
+        `run_in_executor` and `submit` run all jobs in the thread's own context. `sync_to_async` runs each in a copy of its task's
+        context, and carries the records back, so a job that finds a record there does continue that call.
+        """
+        return self.context.is_current() and find_pool_job() is not self.identity
+
+
+def find_job_of(hold: ClientHold) -> PoolJob | None:
+    """Return the job of a thread pool that has acquired `hold`, or None."""
+    identity, context = hold.job, hold.context_mark
+    return None if identity is None or context is None else PoolJob(identity, context)
+
+
+def find_running_job() -> PoolJob | None:
+    """Return the job of a thread pool that runs the current code, or None."""
+    identity = find_pool_job()
+    return None if identity is None else PoolJob(identity, ContextMark())
 
 
 class RememberedCall(NamedTuple):
@@ -95,9 +141,9 @@ def find_last_call(
     return None, refusals
 
 
-def is_listed(wanted: AcquireRecord) -> bool:
-    """Return whether the current context lists the acquire `wanted`."""
-    record = newest_record.get()
+def is_listed(wanted: AcquireRecord, newest: AcquireRecord | None = None) -> bool:
+    """Return whether the acquire `wanted` is in the list that begins with `newest`, by default that of the current context."""
+    record = newest or newest_record.get()
     while record is not None and record is not wanted:
         record = record.previous
     return record is wanted
@@ -143,23 +189,18 @@ def record_call(client: int, key: str, caller: object, held: ClientHold | None) 
 
 def _is_acquired_in_this_context(hold: ClientHold) -> bool:
     """Return whether a task has acquired `hold` in the current context itself, rather than in one of which this is a copy."""
-    token = hold.context_token
-    if token is None:
-        return False
-    try:
-        probe.reset(token)
-    except (ValueError, RuntimeError):
-        return False
-    hold.context_token = probe.set(None)  # a token works only once
-    return True
+    mark, record = hold.context_mark, hold.record
+    return mark is not None and record is not None and not record.is_private and mark.is_current()
 
 
-def record_release(granted: AcquireRecord, caller: object) -> None:
+def record_release(granted: AcquireRecord, caller: object) -> AcquireRecord | None:
     """Record that `caller` has released its own lock. Tasks that it starts later may then release a newer lock on that key."""
-    if granted.is_by(caller):
-        record = add_record(granted.client, granted.key, caller)
-        record.is_release_marker = True
-        record.end = "released"
+    if not granted.is_by(caller):
+        return None
+    record = add_record(granted.client, granted.key, caller)
+    record.is_release_marker = True
+    record.end = "released"
+    return record
 
 
 def _drop_old_records(newest: AcquireRecord) -> None:

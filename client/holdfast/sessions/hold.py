@@ -6,9 +6,8 @@ caller cannot know which of its changes took effect.
 
 from __future__ import annotations
 
-import threading
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
 
 from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
@@ -18,12 +17,15 @@ from holdfast.sessions.handover import END, Handover
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from contextvars import Context, Token
+    from contextvars import Context
 
     from holdfast.connection.requester import FirstTry
+    from holdfast.grant import Grant
     from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
+    from holdfast.sessions.evidence import ContextMark, PoolJob
     from holdfast.sessions.lease import HoldTimeLimit, Lease
+    from holdfast.sessions.reentries import Reentries
     from holdfast.table.operations import ReleaseOutcome
     from holdfast.wire import AttemptMark
 
@@ -117,6 +119,14 @@ class AcquireRecord:
     """Whether other tasks disregard this record, because a pool's thread has made the call for one task."""
     is_release_marker: bool = False
     """Whether the record stands for no new call, but says that its caller has released its lock on the key."""
+    is_lost: bool = False
+    """Whether `LostLocks` has been told of this call's lock."""
+    job: PoolJob | None = None
+    """The job of a thread pool that has made the call, while a lost lock of the key makes that matter."""
+
+    def find_caller(self) -> object:
+        """Return the task or thread that has called `acquire_lock`, or None if it has been garbage-collected."""
+        return None if self.caller is None else self.caller()
 
     def is_by(self, caller: object) -> bool:
         """Return whether the task or thread `caller` has made this `acquire_lock` call."""
@@ -219,7 +229,7 @@ class ClientHold(Handover):
         "checkpoint_number",
         "client",
         "context",
-        "context_token",
+        "context_mark",
         "error_name",
         "error_type",
         "grant",
@@ -228,8 +238,6 @@ class ClientHold(Handover):
         "holder",
         "hooks",
         "is_attempt",
-        "is_passed_on",
-        "is_reentered",
         "is_unclean_on_error",
         "job",
         "kept",
@@ -238,6 +246,7 @@ class ClientHold(Handover):
         "on_end",
         "outcome",
         "record",
+        "reentries",
         "report_at",
         "request_id",
         "response",
@@ -259,11 +268,12 @@ class ClientHold(Handover):
         self.holder: object = holder
         """The task or thread that cannot go on while the acquire waits."""
         self.caller: object = holder
-        """The task or thread that owns the lock. With a blocking client under asyncio, `holder` is this task's thread."""
+        """The task or thread that owns the lock. With a blocking client under asyncio, `holder` is this task's thread.
+        After `wait_for(lock.acquire())`, it is the temporary task that has run the acquire."""
         self.record: AcquireRecord | None = None
         """The entry of the hold in its caller's context. A block of the asynchronous client needs none."""
-        self.context_token: Token[None] | None = None
-        """The token that identifies the very context of a task's `acquire_lock` call."""
+        self.context_mark: ContextMark | None = None
+        """The very context of a task's `acquire_lock` call, or of an acquire by a pool's job."""
         self.job: object = None
         """The job of a thread pool that has acquired the lock."""
         self.report_at: float | None = None
@@ -284,10 +294,8 @@ class ClientHold(Handover):
         """The context variables of the acquire, for its callbacks."""
         self.time_limit: HoldTimeLimit | None = None
         self.is_attempt: bool = False
-        self.is_reentered: bool = False
-        self.is_passed_on: bool = False
-        """Whether another task or thread has released a use of this re-entered lock. Its caller then acquires for others, as a
-        dispatcher does for its jobs. If it went on entering the lock as a nested reader, a waiting writer would starve."""
+        self.reentries: Reentries | None = None
+        """The later uses, once the lock has been entered again."""
         self.is_unclean_on_error: bool = False
         self.outcome: ReleaseOutcome | None = None
         """What the release reports; None is a clean end."""
@@ -315,6 +323,16 @@ class ClientHold(Handover):
         return self.state in ("granted", "delivered")
 
     @property
+    def is_reentered(self) -> bool:
+        """Whether a further use has ever entered the lock."""
+        return self.reentries is not None
+
+    @property
+    def admits_readers(self) -> bool:
+        """Whether a nested reader may enter the lock ahead of a waiting writer."""
+        return self.reentries is None or self.reentries.admits_readers(self)
+
+    @property
     def is_only_kept(self) -> bool:
         """Whether the lock is still held only for an open database transaction, with no block or function running under it."""
         users = list(self.users)
@@ -326,7 +344,7 @@ class ClientHold(Handover):
     @property
     def has_running_block(self) -> bool:
         """Whether a `with` block or a decorated function uses the lock. Unlike `acquire()`, no other caller can end that use."""
-        return any(map(_is_block, self.list_running_users()))
+        return any(map(is_block, self.list_running_users()))
 
     def list_transaction_uses(self) -> list[TransactionUse]:
         """Return the database transactions that keep the lock."""
@@ -335,6 +353,22 @@ class ClientHold(Handover):
     def list_running_users(self) -> list[object]:
         """Return the blocks and `acquire_lock` calls that use the lock, outermost first."""
         return [it for it in list(self.users) if not isinstance(it, TransactionUse | ClientHold)]
+
+    def list_acquires(self, grant: Grant) -> list[object]:
+        """Return the users that have `grant` and last until an explicit release, outermost first."""
+        return [each for each in self._list_users_of(grant) if not is_block(each)]
+
+    def _list_users_of(self, grant: Grant) -> list[object]:
+        return [each for each in self.list_running_users() if self.find_grant(each) is grant]
+
+    def find_grant(self, user: object) -> Grant:
+        """Return the grant that `user` has been given."""
+        own = cast("Grant", self.grant)
+        return own if self.reentries is None else self.reentries.grants.get(user, own)
+
+    def pass_callbacks_to(self, grant: Grant) -> None:
+        """Let the callbacks get `grant`, because the use of their present one has ended."""
+        self.grant = grant
 
     # -- borrowing keys
 
@@ -388,52 +422,57 @@ class ClientHold(Handover):
         `error` marks the work as failed only in the outermost block, because an outer block may catch an inner block's error.
         """
         users = self.users
-        if self.kept is not None:
-            self._pass_to_transactions(self.kept, user)
-        if self.is_reentered and not (_is_block(user) or self._is_callers_code()):
-            self.is_passed_on = True
+        is_kept = self.kept is not None and self._pass_to_transactions(self.kept, user)
         if error is not None and self._is_outermost(user):
             self.error_type = type(error)
             if self.outcome not in ("no_effect", "unused") and is_work_failure(error):
                 self.mark_failed()
         users.pop(user, None)
+        if self.reentries is not None:
+            self.reentries.remove(self, user, is_kept=is_kept)
         if self.grant is None:  # the hold has ended under this user
             self.drop_references()
         return not users and count_forks() == self._forks
 
-    def _is_callers_code(self) -> bool:
-        # Imported here, because `import holdfast` loads this module, and must not load asyncio.
-        from holdfast.runtime.background import find_running_task
-
-        running = find_running_task() or threading.current_thread()
-        return running is self.caller or running is getattr(self.holder, "thread", None)
-
-    def _pass_to_transactions(self, kept: KeptState, user: object) -> None:
+    def _pass_to_transactions(self, kept: KeptState, user: object) -> bool:
+        """Let the open transactions of `user` keep the lock. Return whether that user has `transaction=`."""
         block = kept.blocks.pop(user, None)
-        if block is not None:
-            block.keep(self)
-            if self.list_running_users() == [user]:
-                self.leave_kept_lenders()
+        if block is None:
+            return False
+        block.keep(self)
+        if self.list_running_users() == [user]:
+            self.leave_kept_lenders()
+        return True
 
     def _is_outermost(self, user: object) -> bool:
         if self.is_attempt:  # a kept attempt has its outcome already
             return list(self.users) == [user]
         return self.list_running_users() == [user]
 
-    def innermost_user(self) -> object:
-        """Return the use that an explicit release ends: that of `acquire_lock` or `acquire()`, or else the innermost block."""
-        if MANUAL in self.users:
-            return MANUAL
-        if self.kept is None and not self.is_reentered:
+    def innermost_user(self, grant: Grant | None = None) -> object:
+        """Return the use that a release of `grant` ends, or None: its innermost acquire, or else its innermost block.
+
+        Several uses have one grant only with `reentrant=True`. Without an argument, this is about the lock's first grant.
+        """
+        if self.kept is None and self.reentries is None:
             users = list(self.users)
         else:
-            users = self.list_running_users()
-            users = [each for each in users if not _is_block(each)] or users
+            grant = grant or cast("Grant", self.grant)
+            users = self.list_acquires(grant) or self._list_users_of(grant)
         return users[-1] if users else None
 
-    async def release_innermost(self) -> bool:
-        """Release one level of a re-entrant lock. Return True if an outer block still holds it, or the release is acknowledged."""
-        if self.leave(self.innermost_user()):
+    def choose_user_to_end(self, handle: object) -> object:
+        """Return the use that an explicit release is about to end. `handle` is a grant, or `MANUAL` for a release by key."""
+        if handle is MANUAL:
+            return MANUAL
+        user = self.innermost_user(cast("Grant | None", handle))
+        if self.reentries is not None and user is not None:
+            self.reentries.note_guess(self, user)
+        return user
+
+    async def release_innermost(self, handle: object = None) -> bool:
+        """End the use that `handle` names. Return True if another use still holds the lock, or the release is acknowledged."""
+        if self.leave(self.choose_user_to_end(handle)):
             return await self.session.release(self)
         return self.remaining() > 0.0
 
@@ -441,6 +480,8 @@ class ClientHold(Handover):
         """Undo `enter` for a `user` that ran no code, and give the lock up if no user is left. Call `Session.clean_up` next."""
         self._mark_unused(user)
         self.users.pop(user, None)
+        if self.reentries is not None:
+            self.reentries.remove(self, user, is_kept=False)
         if not self.users:
             self.abandon()
 
@@ -468,6 +509,8 @@ class ClientHold(Handover):
         keeps all earlier ones in memory. The grant and the caller's task form cycles, which only the garbage collector frees.
         """
         self.grant = self.context = None
+        if self.reentries is not None:
+            self.reentries.clear()
         if self.users:
             return  # a block that has completed its lock is still found by its caller
         # A thread's identity stays. It has no context, and that thread may be reading it from this hold right now.
@@ -475,6 +518,15 @@ class ClientHold(Handover):
             self.holder = None
         if self.caller is not self.holder:
             self.caller = None
+
+    def build_released_copy(self) -> ClientHold:
+        """Return a hold of the same grant that is released already, and that no session knows."""
+        copy = ClientHold(self.session, self.lease, self._clock, None)
+        copy.response, copy.token = self.response, self.token
+        copy.accept()
+        copy.deliver()
+        copy.release()
+        return copy
 
     # -- validity
 
@@ -568,6 +620,6 @@ class ClientHold(Handover):
             raise self.build_loss_error(loss)
 
 
-def _is_block(user: object) -> bool:
+def is_block(user: object) -> bool:
     """Return whether the use of `user` ends by itself, rather than by a call of `release` or `release_lock`."""
     return user is not MANUAL and getattr(user, "is_block", True)

@@ -4,75 +4,37 @@ A holder or caller is a task or an object that stands for a thread, compared by 
 instead of a `with` block. This module sends no requests; a hold decides whether it is still valid.
 
 Blocking callers add and remove holds while the event loop reads them, without a mutex. So every change can be repeated, and
-every loop runs over a copy. These are only indexes: `ownership.py` decides whose lock it is.
+every loop runs over a copy. These are only indexes: `ownership.py` decides whose lock it is, and `by_key.py` acts on that.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import math
-import threading
 import weakref
 from collections import deque
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from holdfast.errors import LossCode, NotAcquired
-from holdfast.grant import Grant, hold_of
-from holdfast.keys.key_validation import describe_keys
+from holdfast.errors import LossCode
 from holdfast.options import AttemptOptions, BorrowingOptions
-from holdfast.results.locks import Holder
 from holdfast.runtime.logs import log
 from holdfast.sessions import evidence
 from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.ownership import is_in_context, judge_claim
+from holdfast.sessions.lost_locks import LostLocks
+from holdfast.sessions.ownership import is_in_context
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import AcquireRecord
-    from holdfast.settings import Settings
 
 
 K = TypeVar("K")
-
-LOST_REMEMBERED_MAX: Final = 100_000
-"""The maximum number of lost keys that are kept, so that a late `release_lock` is recognized, and does not log the loss again."""
-
-FORGOTTEN_SECONDS: Final = 600.0
-"""The age from which a lock that blocks a caller, and whose acquirer has ended, counts as forgotten rather than handed over."""
 
 LOGGED_LOCKS_MAX: Final = 3
 """The maximum number of locks listed in one log message."""
 LOST_LOCKS_PER_LINE: Final = 100
 """The number of lost locks in one log message. None is left out, because each may have had two holders."""
-
-NOT_HELD_MESSAGE: Final = "this client does not hold it: it was released already, or never acquired"
-NOT_HELD_AFTER_FORK_MESSAGE: Final = (
-    "this process does not hold the lock; a forked child has none of its parent's locks"
-)
-
-HELD_BY_OTHER_CLIENT_MESSAGE: Final = (
-    "this client does not hold it, but another client of this process does, and goes on renewing it; "
-    "create one client for the program, and release a lock on the client that acquired it"
-)
-CLOSED_EARLY_MESSAGE: Final = (
-    "this client does not hold it, and a client that did was closed, which ended the lock; any work since then has run without it, "
-    "so keep one client open for the whole program"
-)
-REFUSED_CALLER_MESSAGE: Final = (
-    "this client does not hold it, because the caller's acquire_lock failed; any work since then has run without the lock, "
-    "so work and release only after True"
-)
-FORGOTTEN_MESSAGE: Final = (
-    "%r has been held for over ten minutes, and the task or thread that acquired it has ended. It is renewed until release_lock "
-    "is called or the client is closed; `with client.lock(...)` releases automatically"
-)
-RELEASED_BY_REFUSED_MESSAGE: Final = (
-    "this client does not hold it, and has refused it to a caller; if that caller has released it, two workers may have run at "
-    "once, so release only after acquire_lock has returned True"
-)
 
 _client_ids: Final = itertools.count(1)
 _registries: Final[set[weakref.ref[HoldRegistry]]] = set()
@@ -94,14 +56,18 @@ class HoldRegistry:
         # Several tasks can have shared holds of one key: by key, then by token.
         self.by_key: dict[str, dict[int, ClientHold]] = {}
         self._by_holder: dict[object, dict[int, ClientHold]] = {}
-        self._lost: dict[str, bool] = {}
-        self._refused_keys: deque[str] = deque(maxlen=evidence.REFUSALS_MAX)
+        self.lost: Final = LostLocks()
+        self.refused_keys: Final[deque[str]] = deque(maxlen=evidence.REFUSALS_MAX)
+        """The key objects of the recent `acquire_lock` calls that were refused."""
         self._warnings: set[str] = set()
         _registries.add(weakref.ref(self, _registries.discard))
 
     def __len__(self) -> int:
         """Return the number of held keys."""
         return len({key for hold in list(self._holds) for key in hold.response.keys})
+
+    def __contains__(self, hold: ClientHold) -> bool:
+        return hold in self._holds
 
     def is_holding(self, holder: object) -> bool:
         """Return whether the task or thread `holder` holds any lock."""
@@ -128,24 +94,16 @@ class HoldRegistry:
         if not hold.is_active:  # it was lost meanwhile
             self.unregister(hold)
 
-    def finish_manual_acquire(
-        self, hold: ClientHold, record: AcquireRecord, client: object
-    ) -> None:
-        """Link a lock from `acquire_lock` to its `record`, and to the `client` that it keeps alive."""
-        hold.record, record.hold, hold.client = record, hold, client
-        if isinstance(hold.caller, asyncio.Task) and not record.is_private:
-            hold.context_token = evidence.probe.set(None)
-        if hold.response.keys[0] in self._lost:
-            self._lost[hold.response.keys[0]] = False
+    def give_to_caller(self, hold: ClientHold, caller: object) -> None:
+        """Make `hold` a lock of the task `caller`, whose `acquire()` has run in a temporary task, as under `asyncio.wait_for`."""
+        hold.caller = caller
+        _add_to_index(self._by_holder, caller, hold)
+        self.index_by_key(hold)
 
-    def note_refusal(self, record: AcquireRecord, caller: object) -> None:
-        """Record a failed `acquire_lock` call, so that a later `release_lock` by the refused caller can be recognised."""
-        self._refused_keys.append(key := record.key or "")
-        record.end = "refused"
-        evidence.remember_request(self.client, key, caller)
-        hold = self.find_manual_hold(key)
-        if hold and hold.measure_seconds_since_request() > FORGOTTEN_SECONDS and _has_ended(hold):
-            self.warn_once(FORGOTTEN_MESSAGE, key)
+    def count_as_lost(self, hold: ClientHold) -> None:
+        """Expect a release from the worker that has lost `hold`, if that lock is from `acquire_lock`. Idempotent."""
+        if hold.is_manual and hold.record is not None:
+            self.lost.add(hold.record, evidence.find_job_of(hold))
 
     def warn_once(self, message: str, key: str) -> None:
         """Warn of a likely misuse of a key, once per client and message, because a correct program may trigger the warning too."""
@@ -165,53 +123,20 @@ class HoldRegistry:
                     return hold
         return None
 
-    def find_own_hold(
-        self, key: str, caller: object, looked_up_at: float = math.inf
-    ) -> ClientHold | None:
-        """Return the lock on `key` that the caller itself took with `acquire_lock`, or None."""
-        hold = self.find_manual_hold(key)
-        return hold if hold and self._judge(hold, key, caller, looked_up_at) == "own" else None
+    def list_earlier_manual_holds(self, hold: ClientHold) -> list[ClientHold]:
+        """Return the locks of `acquire_lock` that were granted before `hold` on any of its keys, and are still registered."""
+        earlier: list[ClientHold] = []
+        for key in hold.response.keys:
+            found = list(self.by_key.get(key, {}).values())
+            if len(found) > 1 and hold in found:
+                earlier += [each for each in found[: found.index(hold)] if each.is_manual]
+        return earlier
 
-    def _judge(self, hold: ClientHold, key: str, caller: object, looked_up_at: float) -> str:
-        was_lost = key in self._lost or len(self.by_key.get(key, ())) > 1
-        return judge_claim(hold, key, caller, looked_up_at, self._refused_keys, was_lost)
-
-    def find_hold_to_release(
-        self, key: str | Grant, caller: object, looked_up_at: float = math.inf
-    ) -> ClientHold | str:
-        """Return the hold that `release_lock(key)` should release, or the reason why there is none. A logged loss has no reason."""
-        if isinstance(key, Grant):
-            found = hold_of(key)
-            is_logged = found.state == "lost" and found.find_loss_code() is not LossCode.CLOSED
-            return found if found in self._holds else "" if is_logged else NOT_HELD_MESSAGE
-        if (hold := self.find_manual_hold(key)) is None:
-            return self._explain_missing_hold(key)
-        if self._judge(hold, key, caller, looked_up_at) != "foreign":
-            return hold
-        hold.schedule_report()
-        return (
-            f"{describe_holder(hold.caller)} holds the lock, and the caller's own acquire does not; to release "
-            "another caller's lock, call release_lock with its grant"
-        )
-
-    def _explain_missing_hold(self, key: str) -> str:
-        if self._lost.get(key):
-            self._lost[key] = False
-            return ""
-        for hold in [
-            *self._first_blocks.copy().values(),
-            *self.by_key.get(key, {}).copy().values(),
-        ]:
-            if key in hold.response.keys:
-                return (
-                    f"a block of {describe_holder(hold.caller)} holds the lock and releases it on exit; after "
-                    "`lock.acquire()`, pass the grant to release_lock"
-                )
-        last, _ = evidence.find_last_call(self.client, key)
-        if last is not None and last.end in (None, "refused"):
-            return REFUSED_CALLER_MESSAGE
-        is_suspect = last is None and key in self._refused_keys.copy()
-        return RELEASED_BY_REFUSED_MESSAGE if is_suspect else NOT_HELD_MESSAGE
+    def find_any_hold(self, key: str) -> ClientHold | None:
+        """Return a lock on `key`, whoever holds it."""
+        holds = [*self._first_blocks.copy().values(), *self.by_key.get(key, {}).copy().values()]
+        found = [hold for hold in holds if key in hold.response.keys]
+        return found[0] if found else None
 
     def unregister(self, hold: ClientHold) -> bool:
         """Unregister a hold and return whether it was registered."""
@@ -222,16 +147,16 @@ class HoldRegistry:
             for key in hold.response.keys:
                 _remove_from_index(self.by_key, key, hold)
             _remove_from_index(self._by_holder, holder, hold)
-        hold.client = hold.job = hold.context_token = None
+        if hold.caller is not holder:
+            _remove_from_index(self._by_holder, hold.caller, hold)
+        code = hold.find_loss_code()
+        if code is not None and code is not LossCode.CLOSED:
+            self.count_as_lost(hold)
+        hold.client = hold.job = hold.context_mark = None
         if not self._holds.pop(hold, False):
             return False
         if (record := hold.record) is not None:
-            code = hold.find_loss_code()
             record.hold, record.end = None, code or "released"
-            if hold.is_manual and code not in (None, LossCode.CLOSED):
-                self._lost[hold.response.keys[0]] = True
-                if len(self._lost) > LOST_REMEMBERED_MAX:
-                    self._lost.clear()
         for lender in hold.lenders:
             lender.session.leave_in_background(lender, hold)
         if hold.on_end is not None:
@@ -242,7 +167,7 @@ class HoldRegistry:
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> ClientHold | None:
         """Return a lock that `holder` already holds on all of `keys` in the mode that `options` requests, or None."""
-        for hold in self._valid_holds_of_holder(keys[0], holder):
+        for hold in self._valid_holds_of_caller(keys[0], holder):
             if _may_reenter(hold, options) and set(keys) <= set(hold.response.keys):
                 return hold
         return None
@@ -250,11 +175,11 @@ class HoldRegistry:
     def list_read_holds(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> list[ClientHold]:
-        """Return the shared locks that `holder` has on any of the `keys` of a reader, and has not passed on to others."""
+        """Return the shared locks that `holder` has on any of the `keys` of a reader."""
         if not (options.is_reader and self.is_holding(holder)):
             return []
-        holds = {hold: None for key in keys for hold in self._valid_holds_of_holder(key, holder)}
-        return [each for each in holds if _may_reenter(each, options) and not each.is_passed_on]
+        holds = {hold: None for key in keys for hold in self._valid_holds_of_caller(key, holder)}
+        return [each for each in holds if _may_reenter(each, options)]
 
     def list_kept_holds(self, keys: Sequence[str]) -> list[ClientHold]:
         """Return the holds on any of `keys` that transactions may keep."""
@@ -283,42 +208,29 @@ class HoldRegistry:
             and _may_borrow(hold, options, holder)
         }
 
-    def raise_if_self_deadlock(
-        self, keys: tuple[str, ...], options: LockOptions, holder: object, settings: Settings
-    ) -> None:
-        """Raise `NotAcquired` if the holder would wait for its own lock. Two shared holds may fit together."""
+    def list_holds_of_holder(self, keys: tuple[str, ...], holder: object) -> dict[ClientHold, str]:
+        """Return the locks on any of `keys` that were acquired on the task or thread `holder`, each with the first such key."""
+        found: dict[ClientHold, str] = {}
         for key in keys:
-            for hold in self._valid_holds_of_holder(key, holder):
-                if hold.response.mode == options.mode == "shared":
-                    continue
-                if hold.kept is not None and not hold.users:
-                    continue  # its transaction has ended, and its release follows
-                message = f"{key!r} is held by the caller itself ({_advise_on_reentry(hold, keys, options)})"
-                if hold.kept is not None and hold.is_only_kept:
-                    if _leave_ended_transactions(hold):
-                        continue
-                    if hold.caller is holder and not is_in_context(hold):
-                        continue  # a thread of a pool, whose earlier caller commits on another thread
-                    message = f"{key!r} is held until an open transaction of the caller ends; commit it or roll it back first"
-                    if hold.response.mode == "shared":
-                        message += ", or take the exclusive lock before the shared one"
-                if not is_in_context(hold):
-                    message = (
-                        f"{key!r} is held by another caller on this thread ({describe_holder(hold.caller)}), for which the "
-                        "blocking client cannot wait; under asyncio, use holdfast.connect and `await`"
-                    )
-                    if options.wait_seconds:
-                        log.warning("the wait was skipped: %s", message)
-                shown = Holder(
-                    hold.token, None, settings.shown_owner, hold.response.mode, hold.remaining()
-                )
-                raise NotAcquired(message, keys=keys, code="held", holders=(shown,))
+            for hold in self._valid_holds_of_caller(key, holder):
+                if hold.holder is holder:
+                    found.setdefault(hold, key)
+        return found
 
-    def _valid_holds_of_holder(self, key: str, holder: object) -> list[ClientHold]:
+    def _valid_holds_of_caller(self, key: str, holder: object) -> list[ClientHold]:
+        """Return the valid locks of `holder` on `key`. Those of a task include the ones that `give_to_caller` has given to it."""
         found = list(self.by_key.get(key, {}).values())
         if (first := self._first_blocks.get(holder)) is not None and key in first.response.keys:
             found.append(first)
-        return [each for each in found if each.holder is holder and each.remaining() > 0.0]
+        is_task = isinstance(holder, asyncio.Task)
+        own = [it for it in found if it.holder is holder or (is_task and it.caller is holder)]
+        return [each for each in own if each.remaining() > 0.0]
+
+
+def list_registries() -> list[HoldRegistry]:
+    """Return the hold registries of all clients of this process."""
+    found = [each() for each in _registries.copy()]
+    return [each for each in found if each is not None]
 
 
 def _may_reenter(hold: ClientHold, options: LockOptions) -> bool:
@@ -353,42 +265,6 @@ def _may_borrow(hold: ClientHold, options: LockOptions, holder: object) -> bool:
     return hold.is_only_kept and hold.holder is holder and is_in_context(hold)
 
 
-def _leave_ended_transactions(hold: ClientHold) -> bool:
-    """If all transactions that keep `hold` have ended without a report, release it in the background and return True."""
-    uses = hold.list_transaction_uses()
-    if not all(use.has_ended() for use in uses):
-        return False
-    for use in uses:
-        hold.session.leave_in_background(hold, use)
-    return True
-
-
-def _advise_on_reentry(hold: ClientHold, keys: tuple[str, ...], options: LockOptions) -> str:
-    """Return what a caller can do whose request for `keys` conflicts with its own `hold`."""
-    granted = hold.response
-    if isinstance(options, AttemptOptions):
-        return "a `once` handler cannot enter a lock again; call it outside that lock"
-    if (granted.mode, granted.limit) != (options.mode, options.limit):
-        held = _describe_mode(granted.mode, granted.limit)
-        wanted = _describe_mode(options.mode, options.limit)
-        return f"{held} cannot be entered as {wanted}; use one kind for both, or release it first"
-    missing = [key for key in keys if key not in granted.keys]
-    if missing:
-        return (
-            f"that lock lacks {describe_keys(missing)}, and entering it again cannot add keys; "
-            "take all keys in the outer lock, or only the new ones in the inner lock"
-        )
-    if options.reentrant:
-        return "that lock is still being acquired or released"
-    return "a lock with reentrant=True can be entered again"
-
-
-def _describe_mode(mode: str, limit: int | None) -> str:
-    if limit is not None:
-        return f"a semaphore with limit={limit}"
-    return "a shared lock" if mode == "shared" else "an exclusive lock"
-
-
 def _add_to_index(index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHold) -> None:
     while True:
         group = index.setdefault(name, {})
@@ -405,12 +281,6 @@ def _remove_from_index(index: dict[K, dict[int, ClientHold]], name: K, hold: Cli
             index.pop(name, None)
 
 
-def _has_ended(hold: ClientHold) -> bool:
-    if isinstance(hold.caller, asyncio.Task):
-        return hold.caller.done()
-    return getattr(hold.caller, "thread", hold.caller) not in threading.enumerate()
-
-
 def log_lost_locks(holds: Sequence[ClientHold], cause: str) -> None:
     """Log that the application has lost `holds`, with their keys and the `cause`."""
     for start in range(0, len(holds), LOST_LOCKS_PER_LINE):
@@ -419,35 +289,6 @@ def log_lost_locks(holds: Sequence[ClientHold], cause: str) -> None:
             for hold in holds[start : start + LOST_LOCKS_PER_LINE]
         )
         log.error("lost the lock on %s, so another worker may now hold it: %s", named, cause)
-
-
-def log_nothing_released(key: str | Grant, reason: str) -> None:
-    """Log why `release_lock` returns False.
-
-    Call it on the caller's thread, where a signal handler may have interrupted the logger while it held its lock.
-    """
-    if not reason:
-        return
-    if reason == NOT_HELD_MESSAGE and _is_held_by_any_client(key):
-        reason = HELD_BY_OTHER_CLIENT_MESSAGE
-    elif reason == NOT_HELD_MESSAGE and _is_ended_by_close(key):
-        reason = CLOSED_EARLY_MESSAGE
-    argument = "a grant" if isinstance(key, Grant) else repr(key)
-    log.warning("release_lock(%s) has released nothing: %s", argument, reason)
-
-
-def _is_held_by_any_client(key: str | Grant) -> bool:
-    if isinstance(key, Grant):
-        return key.remaining() > 0.0
-    registries = filter(None, (each() for each in _registries.copy()))
-    return any((hold := each.find_manual_hold(key)) and hold.remaining() for each in registries)
-
-
-def _is_ended_by_close(key: str | Grant) -> bool:
-    if isinstance(key, Grant):
-        return hold_of(key).find_loss_code() is LossCode.CLOSED
-    last, _ = evidence.find_last_call(None, key)
-    return last is not None and last.end is LossCode.CLOSED
 
 
 def describe_grants(holds: Sequence[ClientHold]) -> str:

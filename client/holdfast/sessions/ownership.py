@@ -25,6 +25,13 @@ A lock that is handed over to its own acquirer is "own". Cases 3 to 5 use the co
 * For a task, a release marker or a private record may hide it (`_is_hidden_from`). The context then has no last call.
 * A context keeps only `REFUSALS_MAX` refusals. If a thread's context has that many, its remembered call stands in for a missing
   one. Otherwise a thread's calls in other contexts do not count, because a pool lends it to other callers.
+
+While a lost lock of the key is unreleased, a wrong guess would give the key two holders. `judge_claim_after_loss` then asks cases
+1 to 6 about the live lock and about each lost one, and trusts less:
+
+* Case 7 gives "ambiguous". `lost_locks.py` counts such a release, and `grant_of` returns None.
+* A call in the context of a pool's thread is evidence only for the job that has made it.
+* A key object is evidence only if no other of these locks was acquired with it.
 """
 
 from __future__ import annotations
@@ -32,17 +39,32 @@ from __future__ import annotations
 import asyncio
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
+from holdfast.runtime.contexts import find_pool_job
 from holdfast.sessions import evidence
+from holdfast.sessions.lost_locks import is_worker_running
 
 if TYPE_CHECKING:
     from collections import deque
 
     from holdfast.sessions.hold import AcquireRecord, ClientHold
 
-Claim: TypeAlias = Literal["own", "handed over", "foreign"]
+Claim: TypeAlias = Literal["own", "handed over", "foreign", "ambiguous"]
 """How a caller relates to a lock. `release_lock` frees it in the first two cases, and `grant_of` returns it in the first."""
+
+
+class KeyCall(NamedTuple):
+    """A call that names a lock by its key."""
+
+    key: str
+    """The key, as the caller has passed it."""
+    caller: object
+    """The task that calls, or for which a pool's thread calls; or else the thread."""
+    looked_up_at: float
+    """For a method that a thread runs for a task, when the task looked it up (`evidence.moments`); else infinity."""
+    refused_keys: deque[str]
+    """The key objects of the client's recent refused calls."""
 
 
 @dataclass(slots=True)
@@ -70,31 +92,12 @@ class _ContextFacts:
     """The key object of `last_call`, or of the remembered call that stands in for it."""
 
 
-def judge_claim(
-    hold: ClientHold,
-    key: str,
-    caller: object,
-    looked_up_at: float,
-    refused_keys: deque[str],
-    was_lost: bool,
-) -> Claim:
-    """Decide how `caller` relates to `hold`, which `acquire_lock` took on `key`.
-
-    Args:
-        hold: The lock.
-        key: The key, as the caller has passed it.
-        caller: The task that calls, or for which a pool's thread calls; or else the thread.
-        looked_up_at: For a method that a thread runs for a task, when the task looked it up (`evidence.moments`); else infinity.
-        refused_keys: The key objects of the client's recent refused calls.
-        was_lost: Whether the client has lost an earlier lock on the key, whose holder may release at any later time.
-    """
-    granted = hold.record
-    if granted is None:
+def judge_claim(hold: ClientHold, call: KeyCall, *, was_lost: bool) -> Claim:
+    """Decide how `call` relates to `hold`, a lock of `acquire_lock`. `was_lost` says that the client has ever lost that key."""
+    if hold.record is None:
         return "foreign"  # its acquire has not returned yet
-    is_task = isinstance(caller, asyncio.Task)
-    remembered = evidence.find_remembered_call(granted.client, key, caller)
-    claimant = _Claimant(caller, is_task, key, remembered, hold.caller, granted, refused_keys)
-    if _is_acquiring_task(claimant, looked_up_at):
+    claimant = _build_claimant(call, hold.record, hold.caller)
+    if _is_acquiring_task(claimant, call.looked_up_at):
         return "own"
     context = _search_context(claimant, was_lost=was_lost)
     if _is_rival_task(claimant, context):
@@ -109,6 +112,14 @@ def judge_claim(
         return "foreign"
     # Case 7. A consumer thread acquires the lock, and puts its key on a queue for the worker thread that releases it.
     return _hand_over(claimant)
+
+
+def _build_claimant(call: KeyCall, granted: AcquireRecord, acquirer: object) -> _Claimant:
+    is_task = isinstance(call.caller, asyncio.Task)
+    remembered = evidence.find_remembered_call(granted.client, call.key, call.caller)
+    return _Claimant(
+        call.caller, is_task, call.key, remembered, acquirer, granted, call.refused_keys
+    )
 
 
 def _is_acquiring_task(claimant: _Claimant, looked_up_at: float) -> bool:
@@ -197,6 +208,83 @@ def _has_key_object_of_refusal(claimant: _Claimant) -> bool:
 def _hand_over(claimant: _Claimant) -> Claim:
     """Return the claim of cases 4 and 7. A lock that comes back to its acquirer is that caller's own."""
     return "own" if claimant.caller is claimant.acquirer else "handed over"
+
+
+# -- after a loss
+
+
+def judge_claim_after_loss(
+    live: AcquireRecord | None, lost: list[AcquireRecord], call: KeyCall
+) -> Claim | AcquireRecord:
+    """Decide whether `call` comes from the holder of the live lock, or from a stale worker.
+
+    Args:
+        live: The call that got the live lock, if there is one.
+        lost: The calls that got the unreleased lost locks, oldest first; at least one.
+        call: The call to judge.
+
+    Returns:
+        The one of `lost` whose worker calls, or else the caller's relation to the live lock.
+    """
+    newest_first = [*reversed(lost)] if live is None else [live, *reversed(lost)]
+    claimants = [_build_claimant(call, each, each.find_caller()) for each in newest_first]
+    context = _search_context(claimants[0], was_lost=True)
+    if context.last_call is not None and _is_of_earlier_job(context.last_call):
+        context.last_call = context.last_key_object = None
+    found = _find_by_caller_or_context(claimants, context, call.looked_up_at)
+    if found is not None:
+        if found.granted is live:
+            return "own"
+        return "ambiguous" if _has_started_successor(found.granted, live) else found.granted
+    if all(_is_rival_task(each, context) for each in claimants):
+        return "foreign"
+    same_object = [each for each in claimants if each.granted.key is call.key]
+    if len(same_object) == 1 and _has_key_object_of_grant(same_object[0], context):
+        only = same_object[0]
+        return _hand_over(only) if only.granted is live else only.granted
+    is_refused_object = not same_object and _is_refused_key_object(claimants[0])
+    return "foreign" if _has_context_of_other_call(context) or is_refused_object else "ambiguous"
+
+
+def _find_by_caller_or_context(
+    claimants: list[_Claimant], context: _ContextFacts, looked_up_at: float
+) -> _Claimant | None:
+    """Return the claimant of the first lock that is the caller's by case 1, or else by case 3."""
+    for each in claimants:
+        if _is_acquiring_task(each, looked_up_at):
+            return each
+    for each in claimants:
+        if _is_rival_task(each, context) or not _has_context_of_grant(each, context):
+            continue
+        if not _is_of_earlier_job(each.granted):
+            return each
+    return None
+
+
+def _is_of_earlier_job(call: AcquireRecord) -> bool:
+    """Return whether the current context may list `call` only because a pool has lent its thread to another job since.
+
+    time 0  `run_in_executor` acquires k for the successor, on the pool's only thread
+    time 1  it calls `grant_of(k)` for the stale worker; the context's last call is the successor's
+    """
+    hold = call.hold
+    job = call.job if hold is None else evidence.find_job_of(hold)
+    if job is not None:
+        return job.has_left_its_context()
+    is_by_pool = call.is_private or getattr(call.find_caller(), "is_pooled", False)
+    return is_by_pool and find_pool_job() is not None  # its job is no longer remembered
+
+
+def _has_started_successor(lost: AcquireRecord, live: AcquireRecord | None) -> bool:
+    """Return whether the successor's worker also continues the call `lost`, so that this says nothing about a caller.
+
+    time 0  a task acquires k, loses it, and starts a second worker, which inherits its context
+    time 1  that worker acquires k in a wrapper under `wait_for`, whose context is thrown away
+    time 2  for both workers, the context's last call is the lost one
+    """
+    if live is None or is_worker_running(live.find_caller()):
+        return False
+    return not live.is_by(lost.find_caller()) and evidence.is_listed(lost, live)
 
 
 # -- gathering the facts

@@ -92,6 +92,18 @@ def greenlets_are_separate_holders(hf: Client) -> None:
     assert sorted(inside) == [0, 1, 2, 3]
 
 
+def stale_greenlet_frees_no_live_lock(hf: Client) -> None:
+    def acquire() -> bool:
+        return gevent.spawn(hf.acquire_lock, key("stale")).get()
+
+    assert acquire()
+    hf.force_release(key("stale"), reason="the provider hangs", operator="on call")
+    assert acquire()
+    assert not hf.release_lock(key("stale"))
+    assert hf.is_locked(key("stale"))
+    assert hf.release_lock(key("stale"))
+
+
 def interruptions_strand_no_lock(hf: Client) -> None:
     with hf.lock(key("killed")):
         waiter = spawn_waiter(hf, "killed")
@@ -211,6 +223,7 @@ unclosed: list[Client] = []
 SCENARIOS = [
     several_clients,
     greenlets_are_separate_holders,
+    stale_greenlet_frees_no_live_lock,
     interruptions_strand_no_lock,
     renewals_outlast_a_busy_greenlet,
     callbacks_run_on_the_main_hub,

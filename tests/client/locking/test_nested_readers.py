@@ -44,7 +44,7 @@ async def test_inner_reader_enters_behind_a_writer_and_leaves_the_outer_lock_hel
 ) -> None:
     async with hf.shared(["a", "b"]) as outer:
         writing = await queue_writer(cluster, "b")
-        assert await read(hf, "b", **options) is outer
+        assert (await read(hf, "b", **options)).token == outer.token
         await cluster.advance(30)
         assert outer.remaining() > 0.0
         assert not writing.done()
@@ -127,37 +127,93 @@ async def test_inner_reader_does_not_enter_a_lock_that_a_writer_has_taken_over(
     writing.cancel()
 
 
-@pytest.mark.parametrize("by_grant", [False, True])
-async def test_dispatcher_whose_jobs_release_its_locks_stops_entering_them(
-    cluster: Cluster, hf: holdfast.AsyncClient, by_grant: bool
+@pytest.mark.parametrize("is_block", [False, True])
+async def test_inner_grant_ends_only_its_own_use_and_only_once(
+    cluster: Cluster, hf: holdfast.AsyncClient, is_block: bool
 ) -> None:
-    lock = hf.shared("k")
-    grant = await lock.acquire()
+    outer = await hf.shared("k").acquire()
     writing = await queue_writer(cluster, "k")
-    assert await lock.acquire() is grant
-    await lock.release()  # its own release is no evidence of jobs
-    assert await lock.acquire() is grant
-    await asyncio.create_task(hf.release_lock(grant) if by_grant else lock.release())
-    with pytest.raises(holdfast.NotAcquired):
-        await lock.acquire()
-    await hf.release_lock(grant)
+    async with AsyncExitStack() as stack:
+        lock = hf.shared("k")
+        inner = await (stack.enter_async_context(lock) if is_block else lock.acquire())
+        assert (inner is outer, inner.fence) == (False, outer.fence)
+        assert [await hf.release_lock(inner) for _ in range(2)] == [True, False]
+    assert (inner.remaining(), inner.is_lost) == (0.0, False)
+    with pytest.raises(holdfast.NotEnoughTime, match="was released"):
+        inner.guard(1)
+    await cluster.advance(30)
+    assert (outer.remaining() > 0.0, writing.done()) == (True, False)
+    assert await hf.release_lock(outer)
     assert await cluster.run(writing)
 
 
-async def test_blocking_dispatcher_whose_threads_release_its_locks_stops_entering_them(
-    cluster: Cluster,
-) -> None:
-    hf = cluster.connect_sync()
-    grant = hf.shared("k").acquire()
+async def test_loss_is_reported_with_the_grant_that_is_still_in_use(cluster: Cluster) -> None:
+    lost: list[holdfast.Grant] = []
+    hf = cluster.connect(on_lost=lost.append)
+    outer = await hf.shared("k").acquire()
     writing = await queue_writer(cluster, "k")
-    assert hf.shared("k").acquire() is grant
-    hf.release_lock(grant)
-    assert hf.shared("k").acquire() is grant
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(lambda: hf.release_lock(grant)).result()
+    inner = await hf.shared("k").acquire()
+    assert [await hf.release_lock(outer) for _ in range(2)] == [True, False]
+    assert (outer.remaining(), inner.remaining() > 0.0) == (0.0, True)
+    cluster.expire(inner)
+    await cluster.advance(30)
+    assert (lost, inner.is_lost, outer.is_lost) == ([inner], True, False)
+    assert await writing
+
+
+async def test_overlapping_acquires_stop_entering_when_the_first_has_ended(
+    cluster: Cluster, hf: holdfast.AsyncClient
+) -> None:
+    first = await hf.shared("k").acquire()
+    writing = await queue_writer(cluster, "k")
+    second = await hf.shared("k").acquire()
+    await hf.release_lock(first)
     with pytest.raises(holdfast.NotAcquired):
-        hf.shared("k").acquire()
-    writing.cancel()
+        await hf.shared("k").acquire()
+    await hf.release_lock(second)
+    assert await cluster.run(writing)
+
+
+async def test_block_that_outlives_the_first_use_admits_readers_but_cannot_pass_that_on(
+    cluster: Cluster, hf: holdfast.AsyncClient
+) -> None:
+    first = await hf.shared("k").acquire()
+    writing = await queue_writer(cluster, "k")
+    async with AsyncExitStack() as third:
+        async with hf.shared("k"):
+            await hf.release_lock(first)
+            await third.enter_async_context(hf.shared("k"))
+        with pytest.raises(holdfast.NotAcquired):
+            await hf.shared("k").acquire()
+    assert await cluster.run(writing)
+
+
+async def test_dispatcher_whose_jobs_release_its_lock_object_stops_entering_it(
+    cluster: Cluster, hf: holdfast.AsyncClient
+) -> None:
+    lock = hf.shared("k")
+    token = (await lock.acquire()).token
+    writing = await queue_writer(cluster, "k")
+    assert (await lock.acquire()).token == token
+    await lock.release()  # its own release is no evidence of jobs
+    assert (await lock.acquire()).token == token
+    await asyncio.create_task(lock.release())
+    with pytest.raises(holdfast.NotAcquired):
+        await lock.acquire()
+    await lock.release()
+    assert await cluster.run(writing)
+
+
+@pytest.mark.parametrize("is_inner_gathered", [False, True])
+async def test_reader_enters_a_lock_that_a_temporary_task_has_acquired_for_it(
+    cluster: Cluster, hf: holdfast.AsyncClient, is_inner_gathered: bool
+) -> None:
+    (outer,) = await asyncio.gather(hf.shared("k").acquire())
+    writing = await queue_writer(cluster, "k")
+    acquiring = hf.shared("k").acquire()
+    inner = await (asyncio.create_task(acquiring) if is_inner_gathered else acquiring)
+    assert [await hf.release_lock(each) for each in (inner, outer)] == [True, True]
+    assert await cluster.run(writing)
 
 
 async def test_blocking_reader_outside_a_task_enters_again_after_its_own_release(
@@ -170,7 +226,7 @@ async def test_blocking_reader_outside_a_task_enters_again_after_its_own_release
             writing = asyncio.run_coroutine_threadsafe(queue_writer(cluster, "k"), loop).result(30)
             for _ in range(2):
                 inner = hf.shared("k")
-                assert inner.acquire() is outer
+                assert inner.acquire().token == outer.token
                 inner.release()
         return writing
 
@@ -221,7 +277,7 @@ async def test_wait_of_an_inner_reader_outlasts_an_outage_longer_than_the_timeou
     async def read_twice() -> bool:
         async with hf.shared("k") as outer:
             cluster.partition(hf)
-            return await read(hf, "k", wait=60) is not outer
+            return (await read(hf, "k", wait=60)).token != outer.token
 
     reading = asyncio.create_task(read_twice())
     await cluster.advance(20)

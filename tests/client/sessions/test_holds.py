@@ -11,15 +11,16 @@ import pytest
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.options import DEFAULTS, LockOptions
-from holdfast.sessions import evidence, holds
+from holdfast.sessions import by_key, evidence, holds, lost_locks
+from holdfast.sessions.by_key import NOT_HELD_MESSAGE
 from holdfast.sessions.hold import MANUAL, ClientHold, Hooks
 from holdfast.sessions.holds import (
     LOGGED_LOCKS_MAX,
-    NOT_HELD_MESSAGE,
     HoldRegistry,
     describe_grants,
 )
 from holdfast.sessions.lease import Lease
+from holdfast.sessions.self_waits import raise_if_self_deadlock
 from holdfast.settings import Settings
 
 ME, OTHER = threading.Thread(name="me"), threading.Thread(name="other")
@@ -61,8 +62,15 @@ class Books(HoldRegistry):
         self.add(hold, user)
         if plain:
             record = evidence.add_record(self.client, keys[0], holder)
-            self.finish_manual_acquire(hold, record, self)
+            by_key.note_grant(self, hold, record, self)
         return hold
+
+    def find_hold_to_release(self, key, caller):
+        return by_key.plan_release(self, key, caller, failed=False).own
+
+    def raise_if_self_deadlock(self, keys, options, holder, settings):
+        own = self.list_holds_of_holder(keys, holder)
+        raise_if_self_deadlock(own, keys, options, holder, settings)
 
     def counts(self) -> dict[object, int]:
         counts = Counter(hold.holder for hold in self._holds)
@@ -98,8 +106,9 @@ class TestWhatIsReleased:
         books.grant("k", holder=OTHER)
         books.clock.time = 10.0
         mine = books.grant("k")
-        assert books.find_hold_to_release("k", ME) is books.find_own_hold("k", ME) is mine
-        assert books.find_own_hold("other", ME) is None
+        assert by_key.find_own_grant(books, "k", ME) is mine.grant
+        assert by_key.find_own_grant(books, "other", ME) is None
+        assert books.find_hold_to_release("k", ME) is mine
 
     def test_lock_held_by_a_with_block_cannot_be_released_by_key(self) -> None:
         books = Books()
@@ -118,14 +127,13 @@ class TestWhatIsReleased:
         assert books.find_hold_to_release(grant.grant, ME) == NOT_HELD_MESSAGE
 
     def test_first_release_of_a_lost_lock_has_nothing_more_to_log(self, monkeypatch) -> None:
-        monkeypatch.setattr(holds, "LOST_REMEMBERED_MAX", 2)
+        monkeypatch.setattr(lost_locks, "LOST_KEYS_MAX", 2)
         books = Books()
         for grant in [books.grant(f"k{number}") for number in range(5)]:
             grant.lose(LossCode.FORCED, "forced")
             books.unregister(grant)
-        books.unregister(books.grant("k4"))
-        reasons = [books.find_hold_to_release(key, ME) for key in ("k3", "k3", "k4", "k0")]
-        assert reasons == ["", NOT_HELD_MESSAGE, NOT_HELD_MESSAGE, NOT_HELD_MESSAGE]
+        reasons = [books.find_hold_to_release(key, ME) for key in ("k3", "k3", "k0")]
+        assert reasons == ["", NOT_HELD_MESSAGE, NOT_HELD_MESSAGE]
 
 
 class TestTheSameHolderAgain:
