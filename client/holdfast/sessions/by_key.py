@@ -117,10 +117,12 @@ def note_own_release(holds: HoldRegistry, hold: ClientHold, caller: object) -> N
 
 
 def _remember_job(holds: HoldRegistry, record: AcquireRecord) -> None:
-    if (key := record.key) is not None and key in holds.lost.by_key:
+    """Remember the pool's job that has made `record`, if a lost lock of its key is unreleased."""
+    key = record.key or ""
+    if key in holds.lost.by_key and (job := evidence.find_running_job()) is not None:
         with holds.lost.mutex:
             if holds.lost.list_unreleased(key, _find_live_call(holds, key)):
-                holds.lost.remember_job(record, evidence.find_running_job())
+                holds.lost.remember_job(record, job)
 
 
 # -- grant_of

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 LOST_KEYS_MAX: Final = 100_000
 """The number of keys whose losses a client remembers. A program may let all its locks run out, and never release one."""
-LOST_LOCKS_PER_KEY_MAX: Final = 1_000
+LOST_LOCKS_PER_KEY_MAX: Final = 100
 """The number of unreleased lost locks that count for one key. Each call by that key looks at all of them."""
 JOBS_MAX: Final = 256
 """The number of calls whose job of a thread pool is remembered. Each keeps the arguments and the result of that job alive."""
