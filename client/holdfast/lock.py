@@ -87,10 +87,9 @@ class LockEntry:
         return self.is_block or self in self.hold.users
 
     @property
-    def is_forgettable(self) -> bool:
-        """Whether no `release()` of the lock object can mean this use any more."""
-        reentries = self.hold.reentries
-        return not self.is_open and not (reentries is not None and reentries.is_guessed(self))
+    def is_guessed(self) -> bool:
+        """Whether `release_lock` has ended this use by a shared grant, which may have meant another use."""
+        return self.hold.reentries is not None and self.hold.reentries.is_guessed(self)
 
     def is_of(self, caller: object) -> bool:
         """Return whether the task or thread `caller` has acquired this use's lock."""
@@ -152,6 +151,9 @@ class SharableLock(ActsWhenUsed):
             is_own = entry.is_of(caller) and entry.is_open
             if is_own and (isinstance(caller, asyncio.Task) or is_in_context(entry.hold)):
                 return entry
+        for entry in () if is_block else reversed(entries):
+            if entry.is_of(caller) and entry.is_guessed:
+                return entry
         for entry in entries:
             if entry.is_open and is_in_context(entry.hold):
                 return entry
@@ -159,7 +161,7 @@ class SharableLock(ActsWhenUsed):
 
     def _forget_released(self) -> None:
         for entry in list(self._entries):
-            if entry.is_forgettable:
+            if not (entry.is_open or entry.is_guessed):
                 self._entries.pop(entry, None)
         self._prune_at = 2 * len(self._entries)
 
@@ -188,8 +190,8 @@ class SharableLock(ActsWhenUsed):
         if hold.reentries is not None:
             hold.reentries.correct_guess(hold, entry)
             if not _is_run_by_caller(hold):
-                acquires: list[object] = [it for it in list(self._entries) if not it.is_block]
-                hold.reentries.note_release_by_other(hold, acquires)
+                others = [it for it in list(self._entries) if it is not entry and not it.is_block]
+                hold.reentries.note_release_by_other(hold, others)
         if failed:
             hold.mark_failed()
         return entry

@@ -48,6 +48,7 @@ from holdfast.locking.acquire_request import AcquireRequest
 from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
+from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
 from holdfast.runtime.threads import is_serving_calls
 from holdfast.sessions.evidence import ContextMark, add_record
@@ -180,7 +181,9 @@ class BlockingDriver:
     ) -> bool:
         """Make a granted lock the caller's. Return False if its session has ended, or the client has closed, since the grant."""
         if hold.reentries is None:
-            hold.caller = find_calling_task() or thread
+            task = find_calling_task()
+            hold.caller = task or thread
+            hold.is_on_loop_thread = task is not None and task is find_running_task()
             if job is not None:
                 hold.job, hold.context_mark = job, ContextMark()
             if user is not MANUAL:  # `acquire_lock` has listed its call in the context already

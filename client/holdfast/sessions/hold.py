@@ -238,6 +238,7 @@ class ClientHold(Handover):
         "holder",
         "hooks",
         "is_attempt",
+        "is_on_loop_thread",
         "is_unclean_on_error",
         "job",
         "kept",
@@ -294,6 +295,8 @@ class ClientHold(Handover):
         """The context variables of the acquire, for its callbacks."""
         self.time_limit: HoldTimeLimit | None = None
         self.is_attempt: bool = False
+        self.is_on_loop_thread: bool = False
+        """Whether a task has called the blocking client itself, so that a wait of the holder would stop that task."""
         self.reentries: Reentries | None = None
         """The later uses, once the lock has been entered again."""
         self.is_unclean_on_error: bool = False
@@ -435,14 +438,14 @@ class ClientHold(Handover):
         return not users and count_forks() == self._forks
 
     def _pass_to_transactions(self, kept: KeptState, user: object) -> bool:
-        """Let the open transactions of `user` keep the lock. Return whether that user has `transaction=`."""
+        """Let the open transactions of `user` keep the lock. Return whether it has `transaction=`, and the lock is kept."""
         block = kept.blocks.pop(user, None)
         if block is None:
             return False
         block.keep(self)
         if self.list_running_users() == [user]:
             self.leave_kept_lenders()
-        return True
+        return bool(self.list_transaction_uses())
 
     def _is_outermost(self, user: object) -> bool:
         if self.is_attempt:  # a kept attempt has its outcome already

@@ -26,8 +26,13 @@ from holdfast.grant import detach_from_hold
 from holdfast.sessions.hold import is_block
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from holdfast.grant import Grant
     from holdfast.sessions.hold import ClientHold
+
+GUESSES_MAX: Final = 256
+"""The number of guesses that can be taken back. A loop under one outer lock may release each inner use by the shared grant."""
 
 
 class Reentries:
@@ -74,10 +79,10 @@ class Reentries:
         is_block_running = not self._admitting_blocks.isdisjoint(list(hold.users))
         return is_block_running or self._is_first_use_open(hold)
 
-    def note_release_by_other(self, hold: ClientHold, acquires: list[object]) -> None:
-        """Record that another task or thread calls `release()` of a lock object, whose open `acquires` are given.
+    def note_release_by_other(self, hold: ClientHold, acquires: Sequence[object]) -> None:
+        """Record that another task or thread calls `release()` of a lock object, whose other open `acquires` are given.
 
-        That call names no use. If it may mean the first one, as with a dispatcher's jobs, the first use counts as ended.
+        That call names no use. If it may have meant the first one, as with a dispatcher's jobs, the first use counts as ended.
         """
         if any(each in hold.users and each not in self.grants for each in acquires):
             self._is_passed_on = True
@@ -94,7 +99,7 @@ class Reentries:
         others = [each for each in hold.list_acquires(grant) if each is not user]
         if others:
             self._guessed[user] = grant
-            for oldest in list(self._guessed)[: -len(hold.users)]:  # no more can be corrected
+            for oldest in list(self._guessed)[:-GUESSES_MAX]:
                 self._guessed.pop(oldest, None)
 
     def is_guessed(self, user: object) -> bool:

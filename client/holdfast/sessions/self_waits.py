@@ -13,7 +13,6 @@ Two shared locks may fit together, so the store decides about those.
 
 from __future__ import annotations
 
-import asyncio
 import math
 from typing import TYPE_CHECKING
 
@@ -36,7 +35,7 @@ def can_be_waited_for(hold: ClientHold, options: LockOptions) -> bool:
     if not 0 < options.wait_seconds < math.inf:
         return False
     is_kept = len(hold.list_running_users()) < len(hold.users)
-    return not (is_kept or hold.has_running_block or _would_block_loop(hold))
+    return not (is_kept or hold.has_running_block or hold.is_on_loop_thread)
 
 
 def waits_for_own_locks(own: dict[ClientHold, str], options: LockOptions) -> bool:
@@ -58,7 +57,7 @@ def raise_if_self_deadlock(
         if not _is_in_the_way(hold, options, holder):
             continue
         message = _explain_refusal(hold, key, keys, options)
-        is_loop_blocked = _would_block_loop(hold) and not hold.has_running_block
+        is_loop_blocked = hold.is_on_loop_thread and not hold.has_running_block
         is_surprising = options.wait_seconds == math.inf or is_loop_blocked
         if options.wait_seconds and (is_surprising or not is_in_context(hold)):
             log.warning("the wait was skipped: %s", message)  # `acquire_lock` only returns False
@@ -79,11 +78,6 @@ def _is_in_the_way(hold: ClientHold, options: LockOptions, holder: object) -> bo
         return False
     # A thread of a pool may wait for its earlier caller, which commits on another thread.
     return hold.caller is not holder or is_in_context(hold)
-
-
-def _would_block_loop(hold: ClientHold) -> bool:
-    """Return whether `hold` is a task's lock of the blocking client. A wait on its thread stops that task."""
-    return isinstance(hold.caller, asyncio.Task) and not isinstance(hold.holder, asyncio.Task)
 
 
 def _explain_refusal(
@@ -132,7 +126,7 @@ def _advise_on_reentry(hold: ClientHold, keys: tuple[str, ...], options: LockOpt
     if hold.has_running_block:
         return "a lock with reentrant=True can be entered again"
     # Not `reentrant=True`: if the caller has passed that lock to a worker, both would run under it.
-    if _would_block_loop(hold):
+    if hold.is_on_loop_thread:
         return "release that lock first; to wait for it under asyncio, use holdfast.connect and `await`"
     return "release that lock first, or give a finite wait if another task or thread releases it"
 

@@ -93,6 +93,16 @@ class TestPoolJobs:
         acquire = sync_to_async(lambda: hf.lock("k", reentrant=True).acquire())
         assert await acquire() is await acquire()
 
+    async def test_wait_through_sync_to_async_blocks_no_event_loop_and_so_waits(self, cluster):
+        hf = cluster.connect_sync()
+        grant = await sync_to_async(hf.shared("k").acquire)()
+        waiting = asyncio.create_task(
+            sync_to_async(hf.lock("k", wait=600, reentrant=True).acquire)()
+        )
+        await until(lambda: waiting.done() or cluster.waiting("k"))
+        hf.release_lock(grant)
+        assert (await waiting).token > grant.token
+
 
 class TestTemporaryTask:
     """`gather` runs each coroutine in a task of its own, as `wait_for` does before Python 3.12."""
@@ -132,6 +142,28 @@ async def test_reentered_lock_is_held_until_each_acquire_has_a_release(
         assert "k" in cluster.held()
         await (hf.release_lock(grant) if by_grant[index] else releases[index]())
     assert cluster.held() == {}
+
+
+async def test_release_of_a_lock_object_makes_up_for_a_guess_many_releases_ago(cluster, hf):
+    locks = [hf.lock("k", reentrant=True) for _ in range(6)]
+    for grant in [await lock.acquire() for lock in locks][1:]:
+        await hf.release_lock(grant)
+    await locks[-1].release()
+    assert cluster.held() == {}
+
+
+async def test_release_after_a_guess_leaves_another_callers_use_of_the_object_alone(hf):
+    common = hf.shared("k", reentrant=True)
+    grant = await hf.shared("k").acquire()
+    await common.acquire()
+    await hf.release_lock(grant)
+
+    async def read():
+        return await common.acquire()
+
+    theirs = await asyncio.create_task(read())
+    await common.release()
+    assert (grant.remaining(), theirs.remaining() > 0.0) == (0.0, True)
 
 
 async def test_inner_block_that_has_released_early_does_not_end_the_outer_block(cluster):
