@@ -741,12 +741,12 @@ class AsyncClient(ClusterCalls):
     async def _release_lock(self, key: str | Grant, plan: by_key.ReleasePlan) -> bool:
         if plan.successor is not None:
             self._current_core()  # as below
-            await plan.successor.release_innermost(MANUAL)
+            await plan.successor.release_use(MANUAL)
         if isinstance(plan.own, str):
             by_key.log_nothing_released(key, plan.own)
             return False
         self._current_core()  # a new loop resumes the sessions before the hold changes
-        return await plan.own.release_innermost(plan.handle)
+        return await plan.own.release_use(plan.own.choose_user_to_end(plan.handle))
 
     def _task_holder(self) -> object:
         """Return the current task as the lock holder, or the thread for a call that is made outside any task."""

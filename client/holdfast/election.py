@@ -274,11 +274,7 @@ class Leadership(AlwaysTrue):
             retried in the background.
         """
         hold = hold_of(self.grant)
-        if self._user not in hold.users:
-            return False
-        if hold.leave(self._user):
-            return await hold.session.release(hold)
-        return hold.remaining() > 0.0
+        return self._user in hold.users and await hold.release_use(self._user)
 
 
 def find_newest_user(grant: Grant) -> object:

@@ -7,7 +7,6 @@ and the block raises `LockLost`. Other cancellations pass through unchanged, as 
 from __future__ import annotations
 
 import asyncio
-import threading
 import weakref
 from contextvars import ContextVar
 from itertools import takewhile
@@ -108,12 +107,6 @@ def _list_in_context(entry: LockEntry) -> LockEntry:
     return entry
 
 
-def _is_run_by_caller(hold: ClientHold) -> bool:
-    """Return whether the current code runs on the task or thread that has acquired `hold`."""
-    running = find_running_task() or threading.current_thread()
-    return running is hold.caller or running is getattr(hold.holder, "thread", None)
-
-
 class SharableLock(ActsWhenUsed):
     """The base class of the blocking and asynchronous lock objects, which any number of tasks and threads may share."""
 
@@ -189,7 +182,7 @@ class SharableLock(ActsWhenUsed):
         hold = entry.hold
         if hold.reentries is not None:
             hold.reentries.correct_guess(hold, entry)
-            if not _is_run_by_caller(hold):
+            if caller is not hold.caller:
                 others = [it for it in list(self._entries) if it is not entry and not it.is_block]
                 hold.reentries.note_release_by_other(hold, others)
         if failed:

@@ -154,6 +154,34 @@ async def test_reader_that_cannot_enter_waits_only_if_its_wait_can_end(
     await asyncio.gather(writing, releasing)
 
 
+async def test_blocking_reader_does_not_stop_the_task_for_which_the_writer_waits(
+    clients: Clients, address: str, key: str, queue_is: QueueIs
+) -> None:
+    loop = asyncio.get_running_loop()
+
+    async def write() -> int:
+        async with clients().lock(key, wait=30.0) as grant:
+            return grant.token
+
+    async def read_in_two_tasks(reader: holdfast.Client) -> Future[int]:
+        async def read() -> holdfast.Grant:
+            return reader.shared(key, wait=20.0).acquire()
+
+        first = await asyncio.create_task(read())
+        writing = asyncio.run_coroutine_threadsafe(write(), loop)
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(queue_is(key, 1), loop))
+        with pytest.raises(holdfast.Deadlock):
+            await asyncio.create_task(read())
+        reader.release_lock(first)
+        return writing
+
+    def run() -> Future[int]:
+        with holdfast.connect_sync(address) as reader:
+            return asyncio.run(read_in_two_tasks(reader))
+
+    assert await asyncio.wrap_future(await asyncio.to_thread(run))
+
+
 async def test_nested_reader_waits_for_a_further_key_behind_that_keys_writer(
     clients: Clients, key: str, queue_is: QueueIs
 ) -> None:

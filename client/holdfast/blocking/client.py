@@ -410,12 +410,12 @@ class Client(BlockingClusterCalls):
         registry = thread.core.holds
         plan = by_key.plan_release(registry, key, caller, find_lookup_moment(), failed=failed)
         if plan.successor is not None:
-            thread.driver.release_innermost(plan.successor, MANUAL)
+            thread.driver.release_use(plan.successor, MANUAL)
         if isinstance(plan.own, str):
             by_key.log_nothing_released(key, plan.own)
             return False
         by_key.note_own_release(registry, plan.own, caller)
-        return thread.driver.release_innermost(plan.own, plan.handle)
+        return thread.driver.release_use(plan.own, plan.own.choose_user_to_end(plan.handle))
 
     @acts_for_task
     @share_docstring(AsyncClient.grant_of)

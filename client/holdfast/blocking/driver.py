@@ -145,7 +145,7 @@ class BlockingDriver:
             if _needs_reuse_or_own_session(call.options):
                 return False
             is_shared = call.options.mode == "shared"
-            if is_shared and self._holds.list_read_holds(call.keys, call.options, call.holder):
+            if is_shared and self._holds.is_nested_reader(call.keys, call.options, call.holder):
                 return False  # a nested reader must not queue
         if tracing.recorder is not None:
             return False  # the loop records the spans
@@ -207,10 +207,6 @@ class BlockingDriver:
             loss = loss or hold.find_loss_at_release()
         if loss is not None:
             hold.report_loss_at_exit(loss, error)
-
-    def release_innermost(self, hold: ClientHold, handle: object) -> bool:
-        """End the use that `handle` names. Return True if the release was acknowledged or another user keeps the lock."""
-        return self.release_use(hold, hold.choose_user_to_end(handle))
 
     def release_use(self, hold: ClientHold, user: object) -> bool:
         """End the use of `user`. Return True if the release was acknowledged or another user keeps the lock."""

@@ -31,7 +31,7 @@ from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.hold import NO_HOOKS
 from holdfast.sessions.lease import HoldTimeLimit
-from holdfast.sessions.self_waits import raise_if_self_deadlock, waits_for_own_locks
+from holdfast.sessions.self_waits import can_be_waited_for, raise_if_self_deadlock
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -123,7 +123,7 @@ class AcquireSteps:
         if is_holding:
             own = self.holds.list_holds_of_holder(call.keys, call.holder)
             raise_if_self_deadlock(own, call.keys, call.options, call.holder, self.settings)
-            if may_queue and waits_for_own_locks(own, call.options):
+            if may_queue and any(can_be_waited_for(each, call.options) for each in own):
                 # Under the holder's name, a cluster would refuse this wait as a deadlock.
                 self._unnamed_holders.add(call.holder)
                 return self._names.build_unused_name(call.holder, call.options.context)

@@ -41,6 +41,7 @@ from holdfast.protocol.bodies import ReadLocksBody
 from holdfast.results.parsing import parse_lock_info
 from holdfast.runtime.logs import log
 from holdfast.sessions.hold import MANUAL
+from holdfast.sessions.ownership import is_in_context
 from holdfast.sessions.reentries import Reentries
 from holdfast.sessions.self_waits import can_be_waited_for
 
@@ -58,6 +59,10 @@ _TEMPORARY_CODES: Final = (wire.Code.HELD, wire.Code.CLOSED)
 _OWN_READER_MESSAGE: Final = (
     "the caller already reads {!r}, for which a writer waits, so this lock would wait for itself; take that key and the "
     "further ones in separate shared locks, or all of them in the outer lock"
+)
+_OTHER_TASK_MESSAGE: Final = (
+    "another task on this thread reads {!r}, for which a writer waits, so the blocking client would stop that task for ever; "
+    "under asyncio, use holdfast.connect and `await`"
 )
 _ENDED_READER_MESSAGE: Final = (
     "the caller already reads {!r}, for which a writer waits, and the outer use of that lock has ended, so this lock would "
@@ -118,7 +123,7 @@ class Acquirer:
         held = self._enter_own_hold(call, takeover, lenders)
         if held is not None:
             return held
-        if call.outer_reads or self._holds.list_read_holds(call.keys, call.options, call.holder):
+        if call.outer_reads or self._holds.is_nested_reader(call.keys, call.options, call.holder):
             return await self._acquire_for_nested_reader(call, takeover)
         return await AcquireLoop(self.steps, call, takeover).run()
 
@@ -154,18 +159,20 @@ class Acquirer:
 
     async def _raise_if_writer_waits(self, call: AcquireCall, own: list[ClientHold]) -> None:
         """Raise `Deadlock`, unless the store will, if a writer waits for a lock of the caller that `call` cannot wait for."""
+        own = own + self._holds.list_reads_on_loop(call.keys, call.options, call.holder)
+        in_the_way = [each for each in own if not can_be_waited_for(each, call.options)]
+        is_named = len(in_the_way) == len(
+            own
+        )  # otherwise `check_call` hides the holder from the store
         hold_by_key = {
             key: hold
-            for hold in own
-            if not can_be_waited_for(hold, call.options)
-            and not self.steps.is_known_to_store(hold, call.holder)
+            for hold in in_the_way
+            if not (is_named and self.steps.is_known_to_store(hold, call.holder))
             for key in hold.response.keys
         }
         for key in sorted(hold_by_key.keys() & call.keys):
             if await self._is_writer_behind_readers(key):
-                is_open = hold_by_key[key].admits_readers
-                message = _OWN_READER_MESSAGE if is_open else _ENDED_READER_MESSAGE
-                raise Deadlock(message.format(key), keys=call.keys)
+                raise Deadlock(_explain_deadlock(hold_by_key[key], key), keys=call.keys)
 
     async def _is_writer_behind_readers(self, key: str) -> bool:
         """Return whether the store shows a writer that waits for the readers of `key`. A failed read is no evidence."""
@@ -230,6 +237,12 @@ def _try_to_enter(
     held.give_back(call.user)
     held.session.clean_up(held)
     return False
+
+
+def _explain_deadlock(hold: ClientHold, key: str) -> str:
+    if not is_in_context(hold):
+        return _OTHER_TASK_MESSAGE.format(key)
+    return (_OWN_READER_MESSAGE if hold.admits_readers else _ENDED_READER_MESSAGE).format(key)
 
 
 def _is_only_behind_waiters(refusal: NotAcquired) -> bool:

@@ -262,14 +262,18 @@ def _choose_key(holds: HoldRegistry, keys: Sequence[str]) -> str | None:
         wanted = to_key_tuple(keys)
     except (TypeError, ValueError):
         return None  # `release_lock` never raises; it logs that nothing was released
-    hold = holds.find_manual_hold(wanted[0])
     with holds.lost.mutex:
         for key in wanted:
             if holds.lost.list_unreleased(key, _find_live_call(holds, key)):
                 return key
-    if hold is None:
-        return wanted[0]
-    return wanted[0] if set(wanted) <= set(hold.response.keys) else None
+    for key in wanted:
+        if (hold := holds.find_manual_hold(key)) is not None and hold.record is not None:
+            held = {key for each in hold.list_with_lenders() for key in each.response.keys}
+            if not held.issuperset(wanted):
+                return None
+            if key == hold.record.key:
+                return key  # the evidence is about the first key of the acquire
+    return wanted[0]
 
 
 def _explain_missing_hold(holds: HoldRegistry, key: str) -> str:

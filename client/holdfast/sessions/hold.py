@@ -468,14 +468,14 @@ class ClientHold(Handover):
         """Return the use that an explicit release is about to end. `handle` is a grant, or `MANUAL` for a release by key."""
         if handle is MANUAL:
             return MANUAL
-        user = self.innermost_user(cast("Grant | None", handle))
+        user = self.innermost_user(cast("Grant", handle))
         if self.reentries is not None and user is not None:
             self.reentries.note_guess(self, user)
         return user
 
-    async def release_innermost(self, handle: object = None) -> bool:
-        """End the use that `handle` names. Return True if another use still holds the lock, or the release is acknowledged."""
-        if self.leave(self.choose_user_to_end(handle)):
+    async def release_use(self, user: object) -> bool:
+        """End the use of `user`. Return True if another use still holds the lock, or the release is acknowledged."""
+        if self.leave(user):
             return await self.session.release(self)
         return self.remaining() > 0.0
 

@@ -121,6 +121,8 @@ class HoldRegistry:
             for hold in reversed(list(found.values())):
                 if hold.is_manual:
                     return hold
+                if hold.kept is not None and (borrower := _find_manual_borrower(hold, key)):
+                    return borrower
         return None
 
     def list_earlier_manual_holds(self, hold: ClientHold) -> list[ClientHold]:
@@ -181,6 +183,22 @@ class HoldRegistry:
         holds = {hold: None for key in keys for hold in self._valid_holds_of_caller(key, holder)}
         return [each for each in holds if _may_reenter(each, options)]
 
+    def list_reads_on_loop(
+        self, keys: tuple[str, ...], options: LockOptions, holder: object
+    ) -> list[ClientHold]:
+        """Return the shared locks on a waiting reader's `keys` whose tasks that wait would stop, because it blocks their loop."""
+        if not (options.is_reader and options.wait_seconds > 0 and self.is_holding(holder)):
+            return []
+        holds = self.list_holds_of_holder(keys, holder)
+        return [it for it in holds if it.is_on_loop_thread and it.response.mode == "shared"]
+
+    def is_nested_reader(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> bool:
+        """Return whether a call is a reader that might queue behind a writer which waits for `holder`."""
+        return bool(
+            self.list_read_holds(keys, options, holder)
+            or self.list_reads_on_loop(keys, options, holder)
+        )
+
     def list_kept_holds(self, keys: Sequence[str]) -> list[ClientHold]:
         """Return the holds on any of `keys` that transactions may keep."""
         holds = [hold for key in keys for hold in list(self.by_key.get(key, {}).values())]
@@ -209,11 +227,11 @@ class HoldRegistry:
         }
 
     def list_holds_of_holder(self, keys: tuple[str, ...], holder: object) -> dict[ClientHold, str]:
-        """Return the locks on any of `keys` that were acquired on the task or thread `holder`, each with the first such key."""
+        """Return the locks on any of `keys` that `holder` has acquired itself, or uses in a block, each with the first such key."""
         found: dict[ClientHold, str] = {}
         for key in keys:
             for hold in self._valid_holds_of_caller(key, holder):
-                if hold.holder is holder:
+                if hold.holder is holder or hold.has_running_block:
                     found.setdefault(hold, key)
         return found
 
@@ -231,6 +249,16 @@ def list_registries() -> list[HoldRegistry]:
     """Return the hold registries of all clients of this process."""
     found = [each() for each in _registries.copy()]
     return [each for each in found if each is not None]
+
+
+def _find_manual_borrower(lender: ClientHold, key: str) -> ClientHold | None:
+    """Return the lock of an `acquire_lock` call for several keys, which has borrowed its first `key` from `lender`."""
+    for user in list(lender.users):
+        if not (isinstance(user, ClientHold) and user.is_manual):
+            continue
+        if user.record is not None and user.record.key == key:
+            return user
+    return None
 
 
 def _may_reenter(hold: ClientHold, options: LockOptions) -> bool:

@@ -38,13 +38,6 @@ def can_be_waited_for(hold: ClientHold, options: LockOptions) -> bool:
     return not (is_kept or hold.has_running_block or hold.is_on_loop_thread)
 
 
-def waits_for_own_locks(own: dict[ClientHold, str], options: LockOptions) -> bool:
-    """Return whether a call that was not refused may have to wait for one of the `own` locks of its holder."""
-    waitable = [each for each in own if can_be_waited_for(each, options)]
-    # A reader is behind a writer, which needs all of them to end. Any one permit is enough for a semaphore.
-    return bool(waitable) and (len(waitable) == len(own) or not options.is_reader)
-
-
 def raise_if_self_deadlock(
     own: dict[ClientHold, str],
     keys: tuple[str, ...],

@@ -195,9 +195,13 @@ async def test_dispatcher_whose_jobs_release_its_lock_object_stops_entering_it(
     token = (await lock.acquire()).token
     writing = await queue_writer(cluster, "k")
     assert (await lock.acquire()).token == token
-    await lock.release()  # its own release is no evidence of jobs
+    await asyncio.shield(lock.release())  # its own release is no evidence of jobs
     assert (await lock.acquire()).token == token
-    await asyncio.create_task(lock.release())
+
+    async def finish_job() -> None:
+        await lock.release()
+
+    await asyncio.create_task(finish_job())
     with pytest.raises(holdfast.NotAcquired):
         await lock.acquire()
     await lock.release()
