@@ -289,8 +289,9 @@ class HandleModel:
         if any(each.is_open for each in self.list_grant_sharers(use)):
             return False
         users = [each for hold in use.holds for each in self._list_users(hold)]
-        is_lent = any(each.has_borrowed for each in [use, *users])
-        was_kept = any(each.was_kept_at_release for each in [use, *self.list_grant_sharers(use)])
+        sharers = [use, *self.list_grant_sharers(use)]
+        is_lent = any(each.has_borrowed for each in [*sharers, *users])
+        was_kept = any(each.was_kept_at_release for each in sharers)
         if users and (was_kept or is_lent):
             self._exempt(Exemption.KEPT_GRANT)
             return False
@@ -357,7 +358,8 @@ class HandleModel:
     def has_key_lock_on_actor(self, use: Use) -> bool:
         """Return whether a call by the key of an ended or refused use means a newer lock, which the same actor has acquired."""
         for each in self.uses:
-            is_key_lock = each.is_running and each.take.form is Form.KEY
+            may_be_open = each.is_running or self._may_be_counted_as_open(each)
+            is_key_lock = may_be_open and each.take.form is Form.KEY
             is_same_key = bool(set(each.take.keys) & set(use.take.keys))
             if is_key_lock and is_same_key and each.take.actor == use.take.actor:
                 if each.caller != use.caller and self._host is Host.THREADS:

@@ -30,7 +30,7 @@ class Worker:
     """The grants that it has not released, oldest first."""
     acquires: int = 0
     may_have_released: bool = False
-    """Whether an ambiguous release has come since it lost its lock."""
+    """Whether an ambiguous release has come since it began."""
     has_ended: bool = False
     has_ended_knowably: bool = False
     """Whether the client can tell that its lost locks will never be released."""
@@ -154,8 +154,8 @@ class StaleModel:
         is_by_key = not style.releases_by_grant
         has_own_key_object = style.key_object is KeyObject.OWN and worker.acquires == 1
         if is_by_key and not has_own_key_object and not self._is_known(worker, style.release):
-            for stale_worker in self.list_stale_workers():
-                stale_worker.may_have_released = True
+            for each in self.workers:
+                each.may_have_released = True
         if not is_live:
             self._reached["a stale worker releases beside a live lock"] += self.live is not None
             is_last = self.is_live_released and not self.list_stale_workers()
