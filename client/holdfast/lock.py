@@ -60,7 +60,7 @@ class LockEntry:
         "has_cancelled",
         "hold",
         "is_block",
-        "outer_reads",
+        "outer_read",
         "task",
     )
 
@@ -77,8 +77,8 @@ class LockEntry:
         self.has_cancelled: bool = False
         self.block_caller: object = None
         """The task or thread of a blocking `with`. Its hold forgets the caller if the block releases it early."""
-        self.outer_reads: tuple[ClientHold, ...] = ()
-        """Until a reader's `acquire()` runs in a temporary task: the shared locks that its calling task had."""
+        self.outer_read: ClientHold | None = None
+        """Until a reader's `acquire()` has run, perhaps in a temporary task: a shared lock of its calling task."""
 
     @property
     def is_open(self) -> bool:
@@ -178,7 +178,10 @@ class SharableLock(ActsWhenUsed):
             raise RuntimeError(
                 "the caller's acquire of this lock object failed, so it has nothing to release"
             )
-        entry = self._find_stale_entry(entry) or entry
+        stale = self._find_stale_entry(entry, caller)
+        if stale is not None or (entry.hold.state == "lost" and not entry.is_of(caller)):
+            entry = stale or entry
+            self._report_if_left_held(entry)
         hold = entry.hold
         if hold.reentries is not None:
             hold.reentries.correct_guess(hold, entry)
@@ -189,13 +192,21 @@ class SharableLock(ActsWhenUsed):
             hold.mark_failed()
         return entry
 
-    def _find_stale_entry(self, found: LockEntry) -> LockEntry | None:
+    def _report_if_left_held(self, stale: LockEntry) -> None:
+        """Have the exclusive locks after `stale` logged if they stay held, because a release may have meant one of them."""
+        for entry in list(self._entries):
+            if entry.hold is not stale.hold and entry.hold.response.mode == "exclusive":
+                entry.hold.schedule_report(is_after_loss=True)
+
+    def _find_stale_entry(self, found: LockEntry, caller: object) -> LockEntry | None:
         """Return an unreleased use whose lock has ended, if `found` is the caller's only because a pool has reused its thread."""
         job = find_job_of(found.hold)
         if job is None or len(self._entries) == 1 or not job.has_left_its_context():
             return None
         earlier = takewhile(lambda each: each is not found, list(self._entries))
         for entry in earlier:
+            if isinstance(caller, asyncio.Task) and not entry.is_of(caller):
+                continue  # the task tells the two apart
             # The store's grant of an exclusive lock proves the loss before a renewal reports it.
             is_superseded = found.hold.response.mode == "exclusive" and entry.hold is not found.hold
             if entry.is_open and (is_superseded or entry.hold.state == "lost"):
@@ -259,7 +270,7 @@ class Lock(SharableLock, Generic[G]):
         caller, entry = find_running_task(), self._list_entry(is_block=False)
         if caller is not None and self._options.is_reader:
             holds = self._client._current_core().holds  # noqa: SLF001 - the client's interface for its locks
-            entry.outer_reads = tuple(holds.list_read_holds(self._keys, self._options, caller))
+            entry.outer_read = holds.find_read_to_enter(self._keys, caller)
         return self._acquire(caller, entry, wait)
 
     async def _acquire(
@@ -274,7 +285,7 @@ class Lock(SharableLock, Generic[G]):
             self._note_refusal(caller)
             raise
         finally:
-            entry.outer_reads = ()
+            entry.outer_read = None
         if caller is not task and entry.hold.holder is task:
             self._client._current_core().holds.give_to_caller(entry.hold, caller)  # noqa: SLF001 - as above
         self._forget_refusal(caller)
@@ -314,7 +325,7 @@ class Lock(SharableLock, Generic[G]):
         if not core.requester.admission.places.has_room():
             await core.acquirer.wait_for_free_place(options.wait_seconds)
         entry.hold = await core.acquirer.acquire(
-            self._keys, options, task, entry, entry.cancel_task, None, entry.outer_reads
+            self._keys, options, task, entry, entry.cancel_task, None, entry.outer_read
         )
         self._entries[entry] = None
         entry.cancelling_before = task.cancelling()

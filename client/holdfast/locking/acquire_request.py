@@ -134,6 +134,7 @@ class AcquireRequest(msgspec.Struct, eq=False):
 
     def accept(self, response: GrantResponse) -> bool:
         """Make the granted lock the session's, ready for delivery. Return False if the request was withdrawn. Safe to repeat."""
+        self.hold.caller_name = self.caller_name
         self.steps.create_grant(self.hold, response, self.call.options)
         return self.session.accept_grant(self.hold, self.call.user)
 

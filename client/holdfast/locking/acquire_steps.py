@@ -72,8 +72,8 @@ class AcquireCall(msgspec.Struct, frozen=True, eq=False):
     """The function that stops the user's code if the lock is lost."""
     started_at: float | None = None
     """The time from which the wait counts, if the call has already run an acquire loop."""
-    outer_reads: tuple[ClientHold, ...] = ()
-    """If a temporary task runs the `acquire()` of a reader: the shared locks that the calling task had when it called."""
+    outer_read: ClientHold | None = None
+    """If a temporary task runs the `acquire()` of a reader: a shared lock that the calling task had when it called."""
 
 
 class AcquireSteps:
@@ -128,6 +128,10 @@ class AcquireSteps:
                 self._unnamed_holders.add(call.holder)
                 return self._names.build_unused_name(call.holder, call.options.context)
         keeps_name = is_holding and self._detects_deadlocks
+        if keeps_name and call.holder in self._unnamed_holders:
+            oldest = self.holds.find_oldest_hold(call.holder)
+            if oldest is not None:  # it may have such a name, under which deadlocks are detected
+                return oldest.caller_name
         return self._names.context_name_of(call.holder, call.options.context, keeps_name)
 
     def is_known_to_store(self, hold: ClientHold, holder: object) -> bool:

@@ -100,17 +100,17 @@ class Acquirer:
         user: object,
         stop_body: Callable[[], object] | None = None,
         takeover: Takeover | None = None,
-        outer_reads: tuple[ClientHold, ...] = (),
+        outer_read: ClientHold | None = None,
     ) -> Coroutine[Any, Any, ClientHold]:
         """Acquire `keys`, and return the lock, which `user` has entered. `AcquireCall` describes the arguments.
 
         A blocking caller passes a `takeover`, and must enter the lock itself.
         """
-        call = AcquireCall(keys, options, holder, user, stop_body, None, outer_reads)
+        call = AcquireCall(keys, options, holder, user, stop_body, None, outer_read)
         if tracing.recorder is not None:
             work = partial(self._reuse_or_request, call, takeover)
             return tracing.recorder.trace_acquire(work, keys, _expects_refusals(call))
-        if options.reentrant or outer_reads or self._holds.by_key:  # every lender is in that index
+        if options.reentrant or outer_read or self._holds.by_key:  # every lender is in that index
             return self._reuse_or_request(call, takeover)
         if options.mode == "shared" and self._holds.is_holding(holder):  # perhaps a nested reader
             return self._reuse_or_request(call, takeover)
@@ -123,7 +123,7 @@ class Acquirer:
         held = self._enter_own_hold(call, takeover, lenders)
         if held is not None:
             return held
-        if call.outer_reads or self._holds.is_nested_reader(call.keys, call.options, call.holder):
+        if call.outer_read or self._holds.is_nested_reader(call.keys, call.options, call.holder):
             return await self._acquire_for_nested_reader(call, takeover)
         return await AcquireLoop(self.steps, call, takeover).run()
 
@@ -138,7 +138,7 @@ class Acquirer:
             # The caller's locks are looked up again, because they may have ended meanwhile.
             own = self._holds.list_read_holds(call.keys, call.options, call.holder)
             if _is_only_behind_waiters(refusal):
-                for hold in (*own, *call.outer_reads):
+                for hold in own if call.outer_read is None else [*own, call.outer_read]:
                     if self._enter_as_reader(hold, call, takeover):
                         return hold
             if refusal.code not in _TEMPORARY_CODES or call.options.wait_seconds <= 0:
@@ -152,8 +152,7 @@ class Acquirer:
         self, hold: ClientHold, call: AcquireCall, takeover: Takeover | None
     ) -> bool:
         """Let a nested reader enter `hold` with a grant of its own. Return False if the lock does not admit it."""
-        has_all_keys = set(call.keys) <= set(hold.response.keys)
-        if not (has_all_keys and hold.remaining() > 0.0 and hold.admits_readers):
+        if not hold.admits_reader_of(call.keys):
             return False
         return _try_to_enter(hold, call, takeover, self._build_grant(hold, call))
 

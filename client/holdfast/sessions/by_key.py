@@ -64,7 +64,8 @@ AMBIGUOUS_RELEASE_MESSAGE: Final = (
 )
 AMBIGUOUS_GRANT_MESSAGE: Final = (
     "grant_of(%r) returns None, because an earlier lock on this key was lost, and the client cannot tell that worker from the "
-    "present holder; call grant_of in the function that calls acquire_lock, and pass the grant on"
+    "present holder. Release the lock all the same, or the key stays held. Better, call grant_of in the function that calls "
+    "acquire_lock, and pass the grant on"
 )
 LOSS_IS_LOGGED: Final = ""
 """The reason for which a release of a lost lock frees nothing. It is not logged again."""
@@ -93,10 +94,9 @@ def note_grant(
         hold.context_mark = evidence.ContextMark()
     if hold.state == "lost":  # before it had a record
         holds.count_as_lost(hold)
+    # The store has granted their keys again, which shows their loss before any renewal does.
     for earlier in holds.list_earlier_manual_holds(hold):
-        holds.count_as_lost(
-            earlier
-        )  # the store has granted its key again, so no renewal is needed to know that
+        holds.count_as_lost(earlier)
 
 
 def note_refusal(holds: HoldRegistry, record: AcquireRecord, caller: object) -> None:
@@ -143,6 +143,7 @@ def find_own_grant(
     claim = claim or judge_claim(hold, call, was_lost=key in holds.lost.by_key)
     if claim == "ambiguous":
         holds.warn_once(AMBIGUOUS_GRANT_MESSAGE, key)
+        hold.schedule_report(is_after_loss=True)  # its holder may take it for lost, and leave it
     return hold.find_grant(MANUAL) if claim == "own" else None
 
 
@@ -167,7 +168,17 @@ def plan_release(
         plan = _plan_release_of_key(holds, call, failed=failed)
     if failed and not isinstance(plan.own, str):
         plan.own.mark_failed()
+    if plan.handle is MANUAL and not isinstance(plan.own, str):
+        _note_release(plan.own)
+    if plan.successor is not None:
+        _note_release(plan.successor)
     return plan
+
+
+def _note_release(hold: ClientHold) -> None:
+    """Expect no further release of `hold`, even if it is lost before this one is carried out."""
+    if hold.record is not None:
+        hold.record.is_released = True
 
 
 def _plan_release_of_grant(holds: HoldRegistry, grant: Grant) -> ReleasePlan:
@@ -178,6 +189,8 @@ def _plan_release_of_grant(holds: HoldRegistry, grant: Grant) -> ReleasePlan:
             successor = _end_lost_lock(holds, hold.record)
             if (losses := holds.lost.by_key.get(hold.record.key or "")) is not None:
                 losses.expects_release_by_key = True
+    if not hold.is_reentered:
+        _note_release(hold)
     if hold not in holds:
         is_logged = hold.state == "lost" and hold.find_loss_code() is not LossCode.CLOSED
         return ReleasePlan(LOSS_IS_LOGGED if is_logged else NOT_HELD_MESSAGE, grant, successor)
@@ -226,7 +239,7 @@ def _count_ambiguous_release(
         return ReleasePlan(hold)
     if failed:
         hold.mark_failed()  # it may be the holder's work that has failed
-    hold.schedule_report()
+    hold.schedule_report(is_after_loss=True)
     return ReleasePlan(AMBIGUOUS_RELEASE_MESSAGE)
 
 
@@ -234,9 +247,8 @@ def _end_lost_lock(holds: HoldRegistry, lost: AcquireRecord) -> ClientHold | Non
     """Take the lock of the call `lost` off the count. Return the live lock if its holder must now have released it too."""
     key = lost.key or ""
     losses, live = holds.lost.by_key.get(key), _find_live_call(holds, key)
-    holds.lost.list_unreleased(
-        key, live
-    )  # a worker that has ended must not leave its release to the holder
+    # This forgets the workers that have ended, whose releases must not be taken for the holder's.
+    holds.lost.list_unreleased(key, live)
     must_free = losses is not None and losses.release(lost, live)
     holds.lost.list_unreleased(key, live)  # forgets the locks that are accounted for
     return live.hold if must_free and live is not None else None
@@ -257,23 +269,18 @@ def _find_live_call(holds: HoldRegistry, key: str) -> AcquireRecord | None:
 
 
 def _choose_key(holds: HoldRegistry, keys: Sequence[str]) -> str | None:
-    """Return the key that stands for several `keys` of one `acquire_lock` call, or None if they cannot be those of one call."""
+    """Return the first of several `keys`, which stands for their `acquire_lock` call, or None if no such call got them all."""
     try:
         wanted = to_key_tuple(keys)
     except (TypeError, ValueError):
         return None  # `release_lock` never raises; it logs that nothing was released
+    key = wanted[0]
     with holds.lost.mutex:
-        for key in wanted:
-            if holds.lost.list_unreleased(key, _find_live_call(holds, key)):
-                return key
-    for key in wanted:
-        if (hold := holds.find_manual_hold(key)) is not None and hold.record is not None:
-            held = {key for each in hold.list_with_lenders() for key in each.response.keys}
-            if not held.issuperset(wanted):
-                return None
-            if key == hold.record.key:
-                return key  # the evidence is about the first key of the acquire
-    return wanted[0]
+        is_lost = bool(holds.lost.list_unreleased(key, _find_live_call(holds, key)))
+    if is_lost or (hold := holds.find_manual_hold(key)) is None:
+        return key
+    held = {name for each in hold.list_with_lenders() for name in each.response.keys}
+    return key if held.issuperset(wanted) else None
 
 
 def _explain_missing_hold(holds: HoldRegistry, key: str) -> str:

@@ -121,6 +121,8 @@ class AcquireRecord:
     """Whether the record stands for no new call, but says that its caller has released its lock on the key."""
     is_lost: bool = False
     """Whether `LostLocks` has been told of this call's lock."""
+    is_released: bool = False
+    """Whether `release_lock` was called for this call's lock. The lock may be lost before that release is carried out."""
     job: PoolJob | None = None
     """The job of a thread pool that has made the call, while a lost lock of the key makes that matter."""
 
@@ -226,6 +228,7 @@ class ClientHold(Handover):
         "_forks",
         "_loss",
         "caller",
+        "caller_name",
         "checkpoint_number",
         "client",
         "context",
@@ -259,6 +262,8 @@ class ClientHold(Handover):
 
     response: GrantResponse
     """The cluster's grant. It is set before the state is `granted`, as are `token`, `grant` and the options."""
+    caller_name: str
+    """The name under which the request has shown its holder to the store."""
     _loss: Loss
 
     def __init__(self, session: HoldSession, lease: Lease, clock: Clock, holder: object) -> None:
@@ -349,20 +354,30 @@ class ClientHold(Handover):
         """Whether a `with` block or a decorated function uses the lock. Unlike `acquire()`, no other caller can end that use."""
         return any(map(is_block, self.list_running_users()))
 
+    def admits_reader_of(self, keys: tuple[str, ...]) -> bool:
+        """Return whether this is a valid reader's lock on all of `keys`, which a nested reader may enter."""
+        granted = self.response
+        is_read = granted.mode == "shared" and granted.limit is None
+        if not (is_read and set(keys) <= set(granted.keys) and self.remaining() > 0.0):
+            return False
+        return self.admits_readers
+
     def list_transaction_uses(self) -> list[TransactionUse]:
         """Return the database transactions that keep the lock."""
         return [each for each in list(self.users) if isinstance(each, TransactionUse)]
 
     def list_running_users(self) -> list[object]:
         """Return the blocks and `acquire_lock` calls that use the lock, outermost first."""
-        return [it for it in list(self.users) if not isinstance(it, TransactionUse | ClientHold)]
+        return _select_running(list(self.users))
 
     def list_acquires(self, grant: Grant) -> list[object]:
         """Return the users that have `grant` and last until an explicit release, outermost first."""
         return [each for each in self._list_users_of(grant) if not is_block(each)]
 
     def _list_users_of(self, grant: Grant) -> list[object]:
-        return [each for each in self.list_running_users() if self.find_grant(each) is grant]
+        if self.reentries is None:
+            return self.list_running_users() if grant is self.grant else []
+        return _select_running(self.reentries.list_users(self, grant))
 
     def find_grant(self, user: object) -> Grant:
         """Return the grant that `user` has been given."""
@@ -585,10 +600,14 @@ class ClientHold(Handover):
         """Return the cause for which the session has declared the lock lost, or None."""
         return self._loss[0] if self.state == "lost" else None
 
-    def schedule_report(self) -> None:
-        """Have the session log an error if the lock is still held after another TTL."""
+    def schedule_report(self, *, is_after_loss: bool = False) -> None:
+        """Have the session log an error if the lock is still held after another TTL.
+
+        After a loss, the error comes within that TTL: a renewal logs it, and the next one follows within half a TTL.
+        """
         if self.report_at is None:
-            self.report_at = self._clock.now() + self.lease.ttl
+            seconds = self.lease.ttl / 2 if is_after_loss else self.lease.ttl
+            self.report_at = self._clock.now() + seconds
 
     def find_exceeded_limit(self, now: float) -> Loss | None:
         """Return an error code and message if the lock's `max_hold` or `progress_within` limit has passed at `now`, or None."""
@@ -621,6 +640,10 @@ class ClientHold(Handover):
         """Raise `LockLost` when the `with` block of a lost lock exits, unless the block is already raising `error`."""
         if error is None:
             raise self.build_loss_error(loss)
+
+
+def _select_running(users: list[object]) -> list[object]:
+    return [each for each in users if not isinstance(each, (TransactionUse, ClientHold))]
 
 
 def is_block(user: object) -> bool:

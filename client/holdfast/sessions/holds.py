@@ -98,7 +98,10 @@ class HoldRegistry:
         """Make `hold` a lock of the task `caller`, whose `acquire()` has run in a temporary task, as under `asyncio.wait_for`."""
         hold.caller = caller
         _add_to_index(self._by_holder, caller, hold)
-        self.index_by_key(hold)
+        for key in hold.response.keys:  # not in `by_key`, which every reader of the key searches
+            _add_to_index(self._by_holder, (caller, key), hold)
+        if not hold.is_active:  # it was lost meanwhile
+            self.unregister(hold)
 
     def count_as_lost(self, hold: ClientHold) -> None:
         """Expect a release from the worker that has lost `hold`, if that lock is from `acquire_lock`. Idempotent."""
@@ -142,6 +145,9 @@ class HoldRegistry:
 
     def unregister(self, hold: ClientHold) -> bool:
         """Unregister a hold and return whether it was registered."""
+        code = hold.find_loss_code()
+        if code is not None and code is not LossCode.CLOSED:
+            self.count_as_lost(hold)  # first, so that a release by key finds one of the two
         holder = hold.holder
         if self._first_blocks.get(holder) is hold:
             self._first_blocks.pop(holder, None)
@@ -151,9 +157,8 @@ class HoldRegistry:
             _remove_from_index(self._by_holder, holder, hold)
         if hold.caller is not holder:
             _remove_from_index(self._by_holder, hold.caller, hold)
-        code = hold.find_loss_code()
-        if code is not None and code is not LossCode.CLOSED:
-            self.count_as_lost(hold)
+            for key in hold.response.keys:
+                _remove_from_index(self._by_holder, (hold.caller, key), hold)
         hold.client = hold.job = hold.context_mark = None
         if not self._holds.pop(hold, False):
             return False
@@ -182,6 +187,21 @@ class HoldRegistry:
             return []
         holds = {hold: None for key in keys for hold in self._valid_holds_of_caller(key, holder)}
         return [each for each in holds if _may_reenter(each, options)]
+
+    def find_read_to_enter(self, keys: tuple[str, ...], caller: object) -> ClientHold | None:
+        """Return a shared lock of the task `caller` that a reader of `keys` could enter now, or None."""
+        if not self.is_holding(caller):
+            return None
+        for hold in self._list_holds_of_caller(keys[0], caller):
+            if hold.admits_reader_of(keys):
+                return hold
+        return None
+
+    def find_oldest_hold(self, holder: object) -> ClientHold | None:
+        """Return the oldest lock that was acquired on the task or thread `holder`, or None."""
+        found = [self._first_blocks.get(holder), *self._by_holder.get(holder, {}).copy().values()]
+        own = [each for each in found if each is not None and each.holder is holder]
+        return min(own, key=lambda each: each.token, default=None)
 
     def list_reads_on_loop(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
@@ -236,13 +256,15 @@ class HoldRegistry:
         return found
 
     def _valid_holds_of_caller(self, key: str, holder: object) -> list[ClientHold]:
-        """Return the valid locks of `holder` on `key`. Those of a task include the ones that `give_to_caller` has given to it."""
+        return [it for it in self._list_holds_of_caller(key, holder) if it.remaining() > 0.0]
+
+    def _list_holds_of_caller(self, key: str, holder: object) -> list[ClientHold]:
+        """Return the locks of `holder` on `key`. Those of a task include the ones that `give_to_caller` has given to it."""
         found = list(self.by_key.get(key, {}).values())
         if (first := self._first_blocks.get(holder)) is not None and key in first.response.keys:
             found.append(first)
-        is_task = isinstance(holder, asyncio.Task)
-        own = [it for it in found if it.holder is holder or (is_task and it.caller is holder)]
-        return [each for each in own if each.remaining() > 0.0]
+        own = [each for each in found if each.holder is holder]
+        return own + list(self._by_holder.get((holder, key), {}).values())
 
 
 def list_registries() -> list[HoldRegistry]:

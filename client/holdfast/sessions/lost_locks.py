@@ -19,6 +19,7 @@ never takes: a signal handler may interrupt its holder, and wait for that loop.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from collections import deque
 from typing import TYPE_CHECKING, Final
@@ -27,11 +28,13 @@ if TYPE_CHECKING:
     from holdfast.sessions.evidence import PoolJob
     from holdfast.sessions.hold import AcquireRecord
 
-LOST_KEYS_MAX: Final = 100_000
-"""The number of keys whose losses a client remembers. A program may let all its locks run out, and never release one."""
+LOST_LOCKS_MAX: Final = 100_000
+"""The number of lost locks that a client remembers. A program may let all its locks run out, and never release one."""
+LOSSES_BETWEEN_SWEEPS: Final = 10_000
+"""The number of losses after which those beyond `LOST_LOCKS_MAX` are forgotten. A sweep visits every key."""
 LOST_LOCKS_PER_KEY_MAX: Final = 100
 """The number of unreleased lost locks that count for one key. Each call by that key looks at all of them."""
-JOBS_MAX: Final = 256
+JOBS_MAX: Final = 32
 """The number of calls whose job of a thread pool is remembered. Each keeps the arguments and the result of that job alive."""
 
 
@@ -49,6 +52,9 @@ class KeyLosses:
         self.expects_release_by_key: bool = False
         """Whether a lost lock was released by its grant, so that the worker's `finally` with the key is no news for the log."""
 
+    def __len__(self) -> int:
+        return len(self._calls)
+
     def add(self, call: AcquireRecord) -> None:
         """Count the lock of `call` as lost."""
         self._calls[call] = is_worker_running(call.find_caller())
@@ -58,7 +64,9 @@ class KeyLosses:
     def list_unreleased(self, live: AcquireRecord | None) -> list[AcquireRecord]:
         """Return the calls whose lost locks still count, oldest first. `live` is the call that holds the key now."""
         for call, ends_with_caller in self._calls.copy().items():
-            if ends_with_caller and has_ended(call.find_caller()):
+            if call.is_released:
+                self._calls.pop(call, None)
+            elif ends_with_caller and has_ended(call.find_caller()):
                 self._calls.pop(call, None)
                 self._releases = max(0, self._releases - 1)  # one of them may have been its own
         calls = list(self._calls)
@@ -98,17 +106,24 @@ class LostLocks:
         self.mutex: Final = threading.RLock()
         self.by_key: Final[dict[str, KeyLosses]] = {}
         self._calls_with_jobs: deque[AcquireRecord] = deque()
+        self._losses = itertools.count(1)
 
     def add(self, call: AcquireRecord, job: PoolJob | None) -> None:
         """Count the lock of `call` as lost, unless that was done before. `job` has made the call."""
         if call.is_lost or call.key is None:
             return
         call.is_lost = True
-        if len(self.by_key) >= LOST_KEYS_MAX:
-            for key in list(self.by_key)[: LOST_KEYS_MAX // 2]:
-                self.by_key.pop(key, None)
         self.by_key.setdefault(call.key, KeyLosses()).add(call)
         self.remember_job(call, job)
+        if next(self._losses) % LOSSES_BETWEEN_SWEEPS == 0:
+            self._forget_oldest_keys()
+
+    def _forget_oldest_keys(self) -> None:
+        room = LOST_LOCKS_MAX
+        for key, losses in reversed(self.by_key.copy().items()):
+            if room <= 0:
+                self.by_key.pop(key, None)
+            room -= max(1, len(losses))
 
     def remember_job(self, call: AcquireRecord, job: PoolJob | None) -> None:
         """Remember which job of a thread pool has made `call`, so that the thread's later jobs are not taken for it."""

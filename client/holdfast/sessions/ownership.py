@@ -229,7 +229,7 @@ def judge_claim_after_loss(
     newest_first = [*reversed(lost)] if live is None else [live, *reversed(lost)]
     claimants = [_build_claimant(call, each, each.find_caller()) for each in newest_first]
     context = _search_context(claimants[0], was_lost=True)
-    if context.last_call is not None and _is_of_earlier_job(context.last_call):
+    if _should_disregard_last_call(claimants, context):
         context.last_call = context.last_key_object = None
     found = _find_by_caller_or_context(claimants, context, call.looked_up_at)
     if found is not None:
@@ -259,6 +259,21 @@ def _find_by_caller_or_context(
         if not _is_of_earlier_job(each.granted):
             return each
     return None
+
+
+def _should_disregard_last_call(claimants: list[_Claimant], context: _ContextFacts) -> bool:
+    """Return whether the context's last call seems to be that of an earlier job of the pool's thread.
+
+    If the job of a refusal is not remembered, it is taken for the caller's own, because counting a refused caller's release could
+    free the live lock. The exception is a thread whose earlier job has acquired one of the locks, as in a pool of one thread.
+    """
+    last_call = context.last_call
+    if last_call is None or not _is_of_earlier_job(last_call):
+        return False
+    if last_call.job is not None:
+        return True
+    acquired_here = [each for each in claimants if _has_context_of_grant(each, context)]
+    return bool(acquired_here) and all(_is_of_earlier_job(each.granted) for each in acquired_here)
 
 
 def _is_of_earlier_job(call: AcquireRecord) -> bool:

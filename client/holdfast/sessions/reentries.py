@@ -60,11 +60,18 @@ class Reentries:
         grant = self.grants.pop(user, cast("Grant | None", hold.grant))
         if grant is None or is_kept or grant.mode != "shared" or hold.remaining() <= 0.0:
             return
-        open_grants = [hold.find_grant(each) for each in list(hold.users)]
-        if open_grants and grant not in open_grants:
+        others = list(hold.users)
+        if others and not self.list_users(hold, grant):
             if hold.grant is grant:
-                hold.pass_callbacks_to(open_grants[0])
+                hold.pass_callbacks_to(hold.find_grant(others[0]))
             detach_from_hold(grant)
+
+    def list_users(self, hold: ClientHold, grant: Grant) -> list[object]:
+        """Return the users of `hold` that have `grant`, with the later ones last and in the order in which they have entered."""
+        grants = self.grants.copy()
+        first = set(hold.users).difference(grants) if grant is hold.grant else ()
+        later = [user for user, given in grants.items() if given is grant and user in hold.users]
+        return [*first, *later]
 
     def clear(self) -> None:
         """Let go of all users and grants, because the hold has ended."""

@@ -49,6 +49,30 @@ class TestWaiting:
         assert hf.release_lock(grants[0])
         assert await dispatching
 
+    async def test_lock_that_a_dispatcher_has_waited_for_is_part_of_its_deadlocks(
+        self, cluster, hf
+    ):
+        other = cluster.connect()
+
+        async def take_the_keys_in_the_other_order():
+            async with other.lock("j"), other.lock("k", wait=600):
+                pass
+
+        async def release_later(grant):
+            await cluster.sleep(1)
+            await hf.release_lock(grant)
+
+        async def dispatch():
+            releasing = asyncio.create_task(release_later(await hf.lock("k").acquire()))
+            async with hf.lock("k", wait=10):
+                rival = asyncio.create_task(take_the_keys_in_the_other_order())
+                await cluster.sleep(1)
+                with pytest.raises(holdfast.Deadlock):
+                    await hf.lock("j", wait=60).acquire()
+            await asyncio.gather(releasing, rival)
+
+        await cluster.run(dispatch())
+
     async def test_wait_that_nobody_ends_runs_out_and_leaves_the_lock_held(self, cluster, hf):
         async def ask_twice():
             results = [await hf.acquire_lock("k", wait=5) for _ in range(2)]

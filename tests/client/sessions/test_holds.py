@@ -127,7 +127,8 @@ class TestWhatIsReleased:
         assert books.find_hold_to_release(grant.grant, ME) == NOT_HELD_MESSAGE
 
     def test_first_release_of_a_lost_lock_has_nothing_more_to_log(self, monkeypatch) -> None:
-        monkeypatch.setattr(lost_locks, "LOST_KEYS_MAX", 2)
+        monkeypatch.setattr(lost_locks, "LOST_LOCKS_MAX", 2)
+        monkeypatch.setattr(lost_locks, "LOSSES_BETWEEN_SWEEPS", 5)
         books = Books()
         for grant in [books.grant(f"k{number}") for number in range(5)]:
             grant.lose(LossCode.FORCED, "forced")

@@ -22,6 +22,10 @@ def new_key():
     return KEY.encode().decode()
 
 
+def make_events(count):
+    return [threading.Event() for _ in range(count)]
+
+
 class Shop:
     """One client, and the ways in which a program may wrap its calls."""
 
@@ -208,6 +212,58 @@ async def test_jobs_that_each_make_all_their_calls_are_told_apart(holdfast_clust
     assert hf.release_lock(grant)
 
 
+@pytest.mark.parametrize("is_refused", [True, False], ids=["refused", "released"])
+async def test_job_whose_call_has_ended_before_the_loss_does_not_count_for_the_successor(
+    holdfast_cluster, pool, start, is_refused
+):
+    shop, has_asked, may_end = Shop(holdfast_cluster, "to_thread", pool), *make_events(2)
+    hf, stale, successor = shop.hf, start(shop), start(shop)
+
+    def work_carelessly():
+        try:
+            if hf.acquire_lock(KEY):
+                hf.release_lock(KEY)
+            has_asked.set()
+            assert may_end.wait(60)
+        finally:
+            hf.release_lock(KEY)
+
+    if is_refused:
+        assert await stale("acquire_lock")
+    careless = asyncio.get_running_loop().run_in_executor(pool, work_carelessly)
+    await asyncio.to_thread(has_asked.wait, 60)
+    assert is_refused or await stale("acquire_lock")
+    await shop.take_away()
+    assert await successor("acquire_lock")
+    may_end.set()
+    await careless
+    await stale("release_lock")
+    assert shop.is_held
+
+
+async def test_refusal_on_a_pools_only_thread_does_not_strand_the_key(holdfast_cluster, pool):
+    shop = Shop(holdfast_cluster, "executor", pool)
+    assert [await shop.call("acquire_lock", KEY) for _ in range(2)] == [True, False]
+    await shop.take_away()
+    await shop.call("release_lock", KEY)
+    assert await shop.call("acquire_lock", KEY)
+    assert await shop.call("release_lock", KEY)
+
+
+@pytest.mark.parametrize("by_grant", [False, True])
+async def test_lock_that_is_lost_while_its_release_begins_is_not_counted(
+    holdfast_cluster, pool, start, by_grant
+):
+    shop = Shop(holdfast_cluster, "direct", pool)
+    assert await shop.hf.acquire_lock(KEY)
+    releasing = shop.hf.release_lock(shop.hf.grant_of(KEY) if by_grant else KEY)
+    await shop.take_away()
+    assert await releasing is False
+    shop.way, following = "gather", start(shop)
+    assert await following("acquire_lock")
+    assert await following("release_lock")
+
+
 async def test_successor_that_the_stale_worker_has_started_frees_the_key_with_it(
     holdfast_cluster, pool
 ):
@@ -261,13 +317,16 @@ class TestLostLockThatIsNeverReleased:
         assert await successor("release_lock")
 
     @pytest.mark.usefixtures("stale")
-    async def test_key_that_is_left_held_is_logged_with_the_remedy(self, shop, start, caplog):
+    @pytest.mark.parametrize("last_call", ["release_lock", "grant_of"])
+    async def test_key_that_is_left_held_is_logged_with_the_remedy(
+        self, shop, start, caplog, last_call
+    ):
         shop.way, successor = "gather", start(shop)
         assert await successor("acquire_lock")
         caplog.clear()
-        assert await successor("release_lock") is False
-        assert "pass the grant to release_lock" in caplog.text
-        await shop.cluster.advance(2 * TTL)
+        assert not await successor(last_call)
+        assert "pass the grant" in caplog.text
+        await shop.cluster.advance(TTL)
         (error,) = (each.message for each in caplog.records if each.levelno == logging.ERROR)
         assert f"{KEY!r} is still held" in error
 
@@ -313,7 +372,7 @@ class TestLostLockThatIsNeverReleased:
 
 @pytest.mark.parametrize("is_noticed", [True, False], ids=["noticed", "unnoticed"])
 async def test_stale_job_does_not_release_its_successors_use_of_one_lock_object(
-    holdfast_cluster, pool, is_noticed
+    holdfast_cluster, pool, is_noticed, caplog
 ):
     shop, loop = Shop(holdfast_cluster, "executor", pool), asyncio.get_running_loop()
     lock = shop.hf.lock(KEY)
@@ -326,7 +385,9 @@ async def test_stale_job_does_not_release_its_successors_use_of_one_lock_object(
     await run("acquire")
     with pytest.raises(holdfast.LockLost):
         await run("release")
+    await holdfast_cluster.advance(TTL)
     assert shop.is_held
+    assert f"{KEY!r} is still held" in caplog.text
     await run("release")
     assert not shop.is_held
 
@@ -343,6 +404,30 @@ class TestSeveralKeys:
             assert await shop.call("release_lock", kind(wrong)) is False
         assert await shop.call("release_lock", kind(["other", KEY]))
         assert holdfast_cluster.held() == {}
+
+    async def test_refused_caller_with_the_keys_in_another_order_frees_nothing(
+        self, holdfast_cluster, pool, start, way, kind
+    ):
+        shop, keys = Shop(holdfast_cluster, way, pool), kind(["other", KEY])
+        assert await start(shop)("acquire_lock", kind([KEY, "other"]))
+
+        def work_carelessly():
+            return shop.hf.acquire_lock(keys), shop.hf.release_lock(keys)
+
+        if shop.is_async:
+            results = await shop.hf.acquire_lock(keys), await shop.hf.release_lock(keys)
+        else:
+            results = pool.submit(work_carelessly).result(60)
+        assert (results, shop.is_held) == ((False, False), True)
+
+    async def test_lost_lock_on_a_further_key_does_not_keep_the_keys_held(
+        self, holdfast_cluster, pool, start, way, kind
+    ):
+        shop = Shop(holdfast_cluster, way, pool)
+        assert await start(shop)("acquire_lock")
+        await shop.take_away()
+        assert await shop.call("acquire_lock", kind(["other", KEY]))
+        assert await shop.call("release_lock", kind(["other", KEY]))
 
     async def test_stale_worker_frees_nothing(self, holdfast_cluster, pool, start, way, kind):
         shop = Shop(holdfast_cluster, way, pool)
