@@ -32,6 +32,8 @@ export interface Call {
   lock: Lock | undefined;
   /** Whether its caller, or a function that the caller has started, has asked for the key again and got it. */
   hasLaterGrant: boolean;
+  /** Whether a release of its lock was counted. The lock may then stay unreleased, but gives no claim to a further release. */
+  isReleaseCounted: boolean;
 }
 
 export interface AwaitedCall {

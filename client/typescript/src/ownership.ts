@@ -11,7 +11,7 @@
 //     mayHaveAcquiredInHelper   as for an unknown caller            as for an unknown caller
 //     otherwise                 releases nothing, and warns         undefined
 //
-// (*) Or is counted, if that lock is lost and a helper may have got the key again (`hasLaterGrant`).
+// (*) Or is counted, once, if that lock is lost and a helper may have got the key again (`hasLaterGrant`).
 //
 // If the key has only one lock, a counted release ends that lock at once. No lock is re-entrant: a holder's second acquire
 // goes to the cluster like anyone's, and finds the key held.
@@ -86,7 +86,13 @@ export class KeyedLocks {
   /** Run `take`, and return whether it has got a lock. `take` must call `onRelease` when that lock is released. */
   acquire(key: string, take: TakeLock): Promise<boolean> {
     followPromises();
-    const call: Call = { owner: this, key, lock: undefined, hasLaterGrant: false };
+    const call: Call = {
+      owner: this,
+      key,
+      lock: undefined,
+      hasLaterGrant: false,
+      isReleaseCounted: false,
+    };
     const earlierCalls = this.#listCalls(key).map((each) => each.call);
     const acquired = this.#take(call, earlierCalls, take);
     attachCall(acquired, call);
@@ -105,12 +111,13 @@ export class KeyedLocks {
   /** Release the caller's lock of `key`, and return what its `release` does. Warn if nothing is released. */
   async release(key: string, options: ReleaseOptions): Promise<boolean> {
     const ownCalls = this.#listOwnCalls(key);
-    const holding = ownCalls.findLast(hasUnreleasedLock);
+    const holding = ownCalls.filter((each) => !each.isReleaseCounted).findLast(hasUnreleasedLock);
     // A stale holder's call is also that of a job which it has started, and which has got the key through a helper.
     if (holding && !holding.hasLaterGrant) return holding.lock.release(options);
 
     const locks = this.#locksByKey.get(key);
     if (locks && (holding || mayBeHolder(ownCalls))) {
+      if (holding) holding.isReleaseCounted = true;
       const releasing = locks.countRelease(options);
       if (releasing) return releasing;
       if (locks.newest?.remainingMs()) warnOfAmbiguousRelease(key);

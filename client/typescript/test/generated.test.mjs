@@ -39,6 +39,17 @@ const WAYS = {
     if (isHeld) await work(() => hf.grantOf(key));
     if (isHeld || job.isCareless) await release(() => hf.releaseLock(key));
   },
+  // A consumer's loop, whose `finally` also runs for a message that is refused.
+  async loop({ hf, key, options, job, work, release }) {
+    if (await hf.acquireLock(key, options)) await work(() => hf.grantOf(key));
+    await release(() => hf.releaseLock(key));
+    if (!job.releasesLostLock) return; // its next release would stand in for the missing one
+    for (const ms of job.stepsMs) {
+      await sleep(ms / 10);
+      await hf.acquireLock(key);
+      await hf.releaseLock(key);
+    }
+  },
   chain: ({ hf, key, options, work, release }) =>
     hf
       .acquireLock(key, options)
@@ -94,7 +105,7 @@ function generateProgram(seed) {
   };
   const pick = (...choices) => choices[Math.floor(random() * choices.length)];
   const generateJob = (depth) => ({
-    way: pick("direct", "helper", ...Object.keys(WAYS)),
+    way: pick("direct", "loop", "helper", ...Object.keys(WAYS)),
     key: pick("a", "a", ...KEYS),
     startMs: depth > 0 && random() < 0.5 ? undefined : 150 * random(),
     waits: random() < 0.6,

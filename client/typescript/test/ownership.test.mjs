@@ -91,6 +91,17 @@ test("a stale holder that has started its successor through a helper never acts 
   assert.equal(isHeld(), false);
 });
 
+test("a stale holder's release is counted once, although it is refused and releases again", async (t) => {
+  const { hf, table, isHeld } = await start(t);
+  await hf.acquireLock("k");
+  table.force("k");
+  const successor = await (async () => (await hf.acquireLock("k"), hf.grantOf("k")))();
+  await hf.releaseLock("k");
+  assert.equal(await hf.acquireLock("k"), false);
+  assert.deepEqual([await hf.releaseLock("k"), isHeld()], [false, true]);
+  assert.deepEqual([await successor.release(), isHeld()], [true, false]);
+});
+
 for (const [name, startJob] of Object.entries({
   "at once": (job) => job(),
   "after an await": async (job) => (await sleep(1), job()),
