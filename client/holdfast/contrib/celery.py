@@ -467,17 +467,17 @@ class LockedTask(_LockingTask):
             time 0  the task's process is killed, or the task has sent its retry and not yet released its lock
             time 1  the message arrives, and meets that lock; it is the only message left
 
-        A holder's label decides if it can. But an older worker sets none, and on a cluster a thread that already holds a lock
-        shows the note of that one. So the message's own history counts too.
+        A holder's label cannot rule that out: an older worker sets none, and on a cluster a thread that already holds a lock
+        shows the note of that one, which may name another task. So a message that may have run before is never dropped.
         """
         request = self.request
-        if request.get(COPY_HEADER) or (request.delivery_info or {}).get("redelivered"):
+        is_redelivered = (request.delivery_info or {}).get("redelivered")
+        if request.retries or is_redelivered or request.get(COPY_HEADER):
             return True
         notes = [_read_note(each) for each in refusal.holders]
         if not notes:  # only waiters are in the way, and a killed run may be one
             return True
-        is_any_unlabelled = not all(each.startswith(_LABEL_PREFIX) for each in notes)
-        return self._build_label() in notes or (bool(request.retries) and is_any_unlabelled)
+        return self._build_label() in notes
 
     def _drop_message(self, error: holdfast.NotAcquired) -> NoReturn:
         """Drop the message. A caller that waits for its result gets `TaskRevokedError`."""

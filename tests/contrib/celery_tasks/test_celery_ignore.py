@@ -49,7 +49,6 @@ def test_only_the_message_that_meets_its_own_id_is_requeued(payments, wait, monk
     with run_original(payments):
         assert deliver(payments, "id") is Retry
         assert deliver(payments, "other") is Ignore
-        assert deliver(payments, "other", **RETRY) is Ignore
     (sent,) = payments.published
     assert (sent["task_id"], sent["headers"][ATTEMPTS_HEADER]) == ("id", 1)
     assert deliver(payments, "id", **sent["headers"]) == "charged"
@@ -91,9 +90,13 @@ def test_own_id_is_found_among_several_holders(payments, locks, wait):
         assert deliver(payments, "id") is Retry
 
 
-@pytest.mark.parametrize("context", [None, "nightly sync"], ids=["older worker", "own note"])
+@pytest.mark.parametrize(
+    "context",
+    [None, "nightly sync", "celery task earlier"],
+    ids=["older worker", "own note", "note of another task"],
+)
 @pytest.mark.parametrize("history", [REDELIVERY, RETRY], ids=["redelivery", "retry"])
-def test_holder_without_a_task_id_drops_only_a_message_that_has_never_run(
+def test_holder_without_the_task_id_drops_only_a_message_that_has_never_run(
     payments, locks, context, history
 ):
     payments.define(LockedTask, lock_when_held="ignore")
@@ -104,14 +107,17 @@ def test_holder_without_a_task_id_drops_only_a_message_that_has_never_run(
 
 
 @pytest.mark.parametrize("context", ["tenant", "celery task earlier"])
-def test_redelivery_is_requeued_if_an_outer_lock_hides_the_id_of_its_original(payments, context):
+@pytest.mark.parametrize("history", [REDELIVERY, RETRY], ids=["redelivery", "retry"])
+def test_message_is_requeued_if_an_outer_lock_hides_the_id_of_its_original(
+    payments, context, history
+):
     def under_outer_lock(call):
         with client_of(payments.app).shared("tenant", context=context):
             return call()
 
     payments.define(layer(under_outer_lock, uses_super=True), LockedTask, lock_when_held="ignore")
     with run_original(payments):
-        assert deliver(payments, "id", **REDELIVERY) is Retry
+        assert deliver(payments, "id", **history) is Retry
 
 
 def test_message_that_has_met_its_own_id_is_not_dropped_for_a_later_holder(payments):
