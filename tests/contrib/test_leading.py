@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
@@ -194,9 +197,8 @@ async def test_resign_of_a_process_that_does_not_lead_changes_nothing(
     assert (first.is_working, cluster.waiting(KEY)) == (True, 1)
 
 
-@pytest.mark.parametrize("other_end", ["shutdown", "loss"])
-async def test_shutdown_or_loss_during_a_resignation_keeps_its_meaning(
-    cluster: Cluster, stand: Any, other_end: str
+async def test_loss_during_a_resignation_interrupts_the_cleanup(
+    cluster: Cluster, stand: Any
 ) -> None:
     async def work(_grant: object) -> None:
         try:
@@ -208,14 +210,193 @@ async def test_shutdown_or_loss_during_a_resignation_keeps_its_meaning(
     leader = await stand(work)
     resigning = asyncio.create_task(leader.status.resign())
     await cluster.settle()
-    if other_end == "shutdown":
-        leader.task.cancel()
-    else:
-        cluster.expire(leader.grants[0])
+    cluster.expire(leader.grants[0])
     await cluster.advance(10)
     assert resigning.result()
-    assert leader.task.cancelled() == (other_end == "shutdown")
-    assert leader.status.is_leading == (other_end == "loss")
+    assert (leader.status.is_leading, len(leader.grants)) == (True, 2)
+
+
+@pytest.mark.parametrize("is_at_once", [False, True])
+@pytest.mark.parametrize(
+    "order",
+    [
+        "stop resign",
+        "resign stop",
+        "cancel resign",
+        "resign cancel",
+        "stop release",
+        "release stop",
+    ],
+)
+async def test_shutdown_and_stepping_down_cancel_the_work_only_once(
+    cluster: Cluster, stand: Any, order: str, is_at_once: bool
+) -> None:
+    may_end, cleaned = asyncio.Event(), []
+
+    async def work(_grant: object) -> None:
+        try:
+            await idle()
+        finally:
+            cleaned.append(await may_end.wait())
+
+    async def cancel(it: Candidate) -> None:
+        it.task.cancel()
+
+    leader, calls = await stand(work), {}
+    for name in order.split():
+        end = {**ENDINGS, "stop": lambda it: stop(it.task), "cancel": cancel}[name]
+        calls[name] = asyncio.create_task(end(leader))
+        if not is_at_once:
+            await cluster.settle()
+    await cluster.settle()
+    may_end.set()
+    await asyncio.gather(*calls.values())
+    await cluster.settle()
+    assert (cleaned, leader.task.cancelled(), cluster.held()) == ([True], True, {})
+    if "resign" in calls:
+        assert calls["resign"].result() == order.startswith("resign")
+
+
+async def test_cancelling_all_tasks_leaves_the_cleanup_alone_until_it_is_repeated(
+    cluster: Cluster, stand: Any
+) -> None:
+    tasks = set()
+
+    async def work(_grant: object) -> None:
+        tasks.add(asyncio.current_task())
+        try:
+            await idle()
+        finally:
+            await idle()
+
+    leader = await stand(work)
+    for each in {leader.task, *tasks}:
+        each.cancel()
+    await cluster.settle()
+    assert leader.is_working
+    leader.task.cancel()
+    await cluster.settle()
+    assert leader.task.cancelled()
+
+
+async def fail(_grant: object = None) -> None:
+    raise ValueError("a bug")
+
+
+async def fail_in_task_group(_grant: object = None) -> None:
+    """Raise an `ExceptionGroup`. Before Python 3.13, this leaves `cancelling()` of the task at 1."""
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fail())
+
+
+@pytest.mark.parametrize("has_returned", [False, True])
+@pytest.mark.parametrize("ending", [*ENDINGS, "loss"])
+async def test_leader_whose_work_has_handled_a_failed_task_group_stands_again(
+    cluster: Cluster, stand: Any, ending: str, has_returned: bool
+) -> None:
+    counts = []
+
+    async def work(_grant: object) -> None:
+        counts.append(asyncio.current_task().cancelling())
+        with suppress(ExceptionGroup):
+            await fail_in_task_group()
+        if not has_returned:
+            await idle()
+
+    leader = await stand(work)
+    assert leader.status.is_leading
+    if ending == "loss":
+        cluster.expire(leader.grants[0])
+    else:
+        assert await ENDINGS[ending](leader)
+    await cluster.advance(10)
+    assert (leader.status.is_leading, counts) == (True, [0, 0])
+    await stop(leader.task)
+    assert leader.task.cancelled()
+
+
+@pytest.mark.parametrize("cleanup", ["none", *ENDINGS, "shield", "release and more"])
+@pytest.mark.parametrize("failure", [fail, fail_in_task_group])
+async def test_failed_work_is_logged_and_pauses_longer_even_if_it_steps_down(
+    cluster: Cluster, stand: Any, failure: Any, cleanup: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    may_fail = asyncio.Event()
+
+    async def work(grant: holdfast.AsyncGrant) -> None:
+        await may_fail.wait()
+        may_fail.clear()
+        try:
+            await failure()
+        finally:
+            if cleanup in ENDINGS:
+                await ENDINGS[cleanup](leader)
+            elif cleanup != "none":
+                releasing = leader.client.release_lock(grant)
+                if cleanup == "shield":
+                    releasing = asyncio.shield(releasing)
+                await releasing
+                await idle()
+
+    leader = await stand(work)
+    may_fail.set()
+    await cluster.advance(leading.AFTER_FAILURE_SECONDS - 1)
+    assert len(leader.grants) == 1
+    assert caplog.text.count("the leader's work failed") == 1
+    assert "ValueError: a bug" in caplog.text
+    await cluster.advance(2)
+    assert len(leader.grants) == 2
+
+
+async def test_work_that_is_handling_an_error_has_not_failed_if_another_task_resigns(
+    stand: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work(_grant: object) -> None:
+        try:
+            await fail()
+        except ValueError:
+            await idle()
+
+    leader = await stand(work)
+    assert await leader.status.resign()
+    assert "failed" not in caplog.text
+
+
+def test_work_that_resigns_has_not_failed_if_the_event_loop_runs_in_an_exception_handler(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    status, pause = Leadership(), AsyncMock(side_effect=InterruptedError)
+
+    async def main() -> None:
+        async with holdfast.connect("memory://") as hf:
+            await lead(hf, KEY, lambda _: status.resign(), status, pause=pause)
+
+    try:
+        raise ImportError("no uvloop")
+    except ImportError:
+        with pytest.raises(InterruptedError):
+            asyncio.run(main())
+    pause.assert_awaited_once_with(leading.AFTER_RESIGNATION_SECONDS)
+    assert "failed" not in caplog.text
+
+
+async def test_work_reenters_the_key_and_shares_context_variables_with_the_caller(
+    cluster: Cluster,
+) -> None:
+    hf, terms = cluster.connect(), ContextVar[int]("terms")
+
+    async def work(grant: holdfast.AsyncGrant) -> None:
+        async with hf.lock(KEY, reentrant=True, wait=0):
+            terms.set(terms.get() + 1)
+        await (hf.release_lock(grant) if terms.get() == 11 else grant.complete("done", retain=60))
+
+    async def call() -> int:
+        terms.set(10)
+        await lead(hf, KEY, work, Leadership(), pause=cluster.sleep)
+        return terms.get()
+
+    calling = asyncio.create_task(call())
+    await cluster.advance(3 * leading.AFTER_RESIGNATION_SECONDS)
+    assert calling.result() == 12
 
 
 async def test_released_leader_still_ends_the_span_of_its_hold(

@@ -154,8 +154,7 @@ async def test_leader_keeps_the_lock_after_its_leader_task_returns(locks: Locks)
         ]
         await done.wait()
         assert (await one.read_lock(KEY)).holders
-        for each in leaders:
-            await stop(each)
+        await asyncio.gather(*map(stop, leaders))
         assert len(runs) == 1
         assert not (await one.read_lock(KEY)).holders
 

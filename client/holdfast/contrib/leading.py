@@ -3,26 +3,29 @@
 The work starts after the grant, and is cancelled when the lock ends in any way, or the program does. A cancelled task may still
 finish a write, so the work must pass its fence to the systems that it writes to. A process that loses the lock campaigns
 again; after failed work or a resignation it first pauses so that another process can lead.
+
+The campaign runs in a task of its own, which holds the lock and runs the work, so that the work can re-enter the lock. A shutdown
+is a cancellation of the task that awaits `lead`. The work's own task could not recognize one: before Python 3.13, a `TaskGroup`
+whose child has failed can leave `cancelling()` raised for good.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
+import sys
 from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from contextvars import Context, ContextVar, copy_context
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.errors import AlreadyDone, BadRequest, HoldfastError, InDoubt, LockLost, NotAllowed
 from holdfast.grant import hold_of
-from holdfast.runtime.background import find_running_loop, raise_if_cancelled
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import AlwaysTrue, detect_unawaited_calls
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from holdfast.async_grant import AsyncGrant
     from holdfast.client import AsyncClient
@@ -50,43 +53,91 @@ _enclosing_terms: Final[ContextVar[tuple[Future[None], ...]]] = ContextVar(
 """The `end` of each term whose work is running this code, or has started its task."""
 
 
-class _Term:
-    """One time as the leader, from the grant to the release. The work runs in the task of `lead`, which creates the term.
+class _Campaign(asyncio.Future[None]):
+    """The task of a campaign, as the caller of `lead` awaits it. The caller's cancellation arrives in `cancel` at once."""
 
-    time 0  `resign` is called, or the lock ends; the work is cancelled, once
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_stopping: bool = False
+        self.term: _Term | None = None
+        self._final_context = Context()
+
+    async def run(self, campaigning: Coroutine[Any, Any, None]) -> None:
+        """Await `campaigning` in a new task. It shares the caller's name and context variables, as in a direct call."""
+        caller = asyncio.current_task()
+        self._task = asyncio.create_task(campaigning, name=caller.get_name() if caller else None)
+        self._task.add_done_callback(lambda _: self.set_result(None))
+        await self
+        for variable, value in self._final_context.items():
+            variable.set(value)
+        self._task.result()
+        if self.is_stopping:
+            raise asyncio.CancelledError
+
+    def keep_context(self) -> None:
+        """Note the context variables of the running task for the caller."""
+        self._final_context = copy_context()
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        """Begin the shutdown. Only a repeated call interrupts work that is cleaning up after a resignation or release."""
+        if self.done():
+            return False
+        is_first = not self.is_stopping
+        self.is_stopping = True
+        if is_first and self.term is not None:
+            self.term.cancel_work(msg)
+        else:
+            self._task.cancel(msg)
+        return True
+
+
+class _Term:
+    """One time as the leader, from the grant to the release. The work runs in the task of the campaign, which creates the term.
+
+    time 0  `resign` is called, the lock ends, or a shutdown begins; the work is cancelled, once
     time 1  the work has cleaned up, and `run` returns
-    time 2  `lead` releases the lock if it is still held, and sets `end`
+    time 2  the campaign releases the lock if it is still held, and sets `end`
+
+    Only a loss cancels the work a second time, through the lock's block.
     """
 
     def __init__(self, grant: AsyncGrant, end: Future[None]) -> None:
         self.grant: Final = grant
         self.is_ending: bool = False
+        """Whether the leader has resigned, or its grant was released or completed."""
+        self.has_failed: bool = False
         self._end = end
         self._loop = asyncio.get_running_loop()
-        self._task = asyncio.current_task()
-        self._scope: asyncio.Timeout | None = None
-        """The scope of the work, until it is cancelled or left. It tells this cancellation from that of a shutdown or a loss."""
+        self._task = cast("asyncio.Task[None]", asyncio.current_task())
+        self._is_cancellable = True
+        """Whether `run` has not ended, and the term has not yet cancelled the work."""
+        self._is_ended_by_work = False
+        self._error_at_ending: BaseException | None = None
+        """The exception that was being raised or handled by the code that has ended the term."""
+        self._outer_error = sys.exception()
+        """The exception in whose handler the program runs its event loop, if any."""
 
     async def run(self, work: Work) -> None:
-        """Run the work, and then stay the leader unless it has failed, until the term is ended."""
+        """Run the work, and then stay the leader unless it has failed, until the term is ended. Raises no error of the work."""
         self._follow_end_of_lock()
         outer = _enclosing_terms.set((*_enclosing_terms.get(), self._end))
         try:
-            async with asyncio.timeout(None) as self._scope:
-                if await _run_work(work, self.grant):
-                    # The work is finished, so a shutdown from here on ends the hold cleanly.
-                    with suppress(asyncio.CancelledError):
-                        await self._loop.create_future()
-        except TimeoutError:
-            if hold_of(self.grant).is_active:
-                self.grant.mark_failed()  # as at a shutdown, so that the successor gets the checkpoint
+            await self._run_work(work)
+            if not (self.has_failed or self._was_interrupted()):
+                # The work is finished, so a shutdown from here on ends the hold cleanly.
+                with suppress(asyncio.CancelledError):
+                    await self._loop.create_future()
+            elif hold_of(self.grant).state != "released":
+                self.grant.mark_failed()  # so that the successor gets the checkpoint
         finally:
-            self._scope = None
+            self._is_cancellable = False
             _enclosing_terms.reset(outer)
+            while self._task.cancelling():  # or `asyncio.timeout` would misjudge in the next term
+                self._task.uncancel()
 
     async def resign(self) -> bool:
         """End the term, and wait for its release unless that would wait for the caller. Return False if it was ending already."""
-        is_first = not self.is_ending and hold_of(self.grant).is_active
+        is_first = self._is_cancellable and not self.is_ending and hold_of(self.grant).is_active
         if is_first:
             self._begin_ending()
         is_about_to_be_cancelled = is_first and asyncio.current_task() is self._task
@@ -94,13 +145,47 @@ class _Term:
             await asyncio.wrap_future(self._end)
         return is_first
 
+    def cancel_work(self, message: object = None) -> None:
+        """Cancel the work, unless the term has done so already."""
+        if self._is_cancellable:
+            self._is_cancellable = False
+            self._task.cancel(message)
+
+    async def _run_work(self, work: Work) -> None:
+        try:
+            await work(self.grant)
+        except asyncio.CancelledError as cancellation:
+            if not self._was_interrupted():  # the work has awaited a task that was cancelled
+                self._report_failure(cancellation)
+            elif self._is_ended_by_work and (error := self._find_replaced_error(cancellation)):
+                self._report_failure(error)
+        except Exception as error:  # noqa: BLE001 - it is logged
+            self._report_failure(error)
+
+    def _find_replaced_error(self, cancellation: asyncio.CancelledError) -> Exception | None:
+        """Return the exception that the work was raising or handling when it ended its term, as in a `finally` that releases.
+
+        A release drops the context of its cancellation. Under `shield`, only that context has the exception.
+        """
+        for error in (self._error_at_ending, cancellation.__context__):
+            if isinstance(error, Exception) and error is not self._outer_error:
+                return error
+        return None
+
+    def _was_interrupted(self) -> bool:
+        return not self._is_cancellable or self.grant.is_lost
+
+    def _report_failure(self, error: BaseException) -> None:
+        self.has_failed = True
+        log.error("the leader's work failed; giving up leadership", exc_info=error)
+
     def _follow_end_of_lock(self) -> None:
         hold = hold_of(self.grant)
         end_span = hold.on_end
 
         def on_end(ended: ClientHold) -> None:
             is_lost = ended.state == "lost"  # the lock's block then cancels the work
-            if self._scope is not None and not is_lost:
+            if self._is_cancellable and not self.is_ending and not is_lost:
                 self._begin_ending()
             if end_span is not None:
                 end_span(ended)
@@ -110,15 +195,11 @@ class _Term:
     def _begin_ending(self) -> None:
         """Have the work cancelled. Thread-safe."""
         self.is_ending = True
-        if find_running_loop() is self._loop:
-            self._cancel_work()
-        elif not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._cancel_work)
-
-    def _cancel_work(self) -> None:
-        scope, self._scope = self._scope, None
-        if scope is not None:
-            scope.reschedule(-math.inf)
+        self._is_ended_by_work = self._end in _enclosing_terms.get()
+        self._error_at_ending = sys.exception()
+        if not self._loop.is_closed():
+            # Not at once: if the work is the caller and then returns, the cancellation would hit the release.
+            self._loop.call_soon_threadsafe(self.cancel_work)
 
 
 @detect_unawaited_calls
@@ -152,7 +233,8 @@ class Leadership(AlwaysTrue):
         wait, because the work may be waiting for it. Unfinished work leaves a failed hold, which keeps its checkpoint.
 
         Returns:
-            True if this call has ended the leadership. False if this process does not lead, or its leadership was already ending.
+            True if this call has ended the leadership. False if this process does not lead, or its leadership was already ending,
+            as in a shutdown.
         """
         term = self._term
         return term is not None and await term.resign()
@@ -173,7 +255,8 @@ async def lead(
 
     If the work returns, this process stays the leader, so that no other one repeats the work. If the work raises or is cancelled,
     the lock is released as failed. If the grant is lost, released or completed, the work is cancelled and the campaign goes on.
-    It ends if the key is done or declined, and is suspended while the key is in doubt.
+    It ends if the key is done or declined, and is suspended while the key is in doubt. The lock and the work share a task of
+    their own, so the work can re-enter `key`, but no lock of the task that awaits this call.
 
     Args:
         client: The client that holds the lock.
@@ -186,6 +269,20 @@ async def lead(
         BadRequest: The key is invalid.
         NotAllowed: The credential lacks the right to lock the key.
     """
+    campaign = _Campaign()
+    await campaign.run(_stand_for_leader(campaign, client, key, work, leadership, pause=pause))
+
+
+async def _stand_for_leader(
+    campaign: _Campaign,
+    client: AsyncClient,
+    key: str,
+    work: Work,
+    leadership: Leadership,
+    *,
+    pause: Callable[[float], Awaitable[object]],
+) -> None:
+    """Win and serve one term after the other, until a shutdown or until the key is closed."""
     is_doubt_reported = False
     while True:
         seconds = 0.0
@@ -194,12 +291,12 @@ async def lead(
         try:
             async with client.lock(key, wait=None) as grant:
                 is_doubt_reported = False
-                term = leadership._term = _Term(grant, end)  # noqa: SLF001 - read-only for users
+                term = campaign.term = leadership._term = _Term(grant, end)  # noqa: SLF001 - read-only for users
                 try:
                     await term.run(work)
                 finally:
-                    leadership._term = None  # noqa: SLF001 - as above
-            seconds = AFTER_RESIGNATION_SECONDS if term.is_ending else AFTER_FAILURE_SECONDS
+                    campaign.term = leadership._term = None  # noqa: SLF001 - as above
+            seconds = AFTER_FAILURE_SECONDS if term.has_failed else AFTER_RESIGNATION_SECONDS
         except LockLost as error:
             log.info("leadership lost (%s); campaigning again", error.reason)
         except AlreadyDone as error:
@@ -220,23 +317,11 @@ async def lead(
             seconds = CAMPAIGN_RETRY_SECONDS
         finally:
             end.set_result(None)
-        raise_if_cancelled()
+            campaign.keep_context()
+        if campaign.is_stopping:
+            raise asyncio.CancelledError
         if seconds:
             await pause(seconds)
-
-
-async def _run_work(work: Work, grant: AsyncGrant) -> bool:
-    """Run the work, and return whether it succeeded. Its errors never count as errors of the lock."""
-    try:
-        await work(grant)
-    except (Exception, asyncio.CancelledError) as error:
-        if isinstance(error, asyncio.CancelledError):
-            raise_if_cancelled()  # otherwise the work has awaited a task that was cancelled
-        log.exception("the leader's work failed; giving up leadership")
-        grant.mark_failed()
-        return False
-    raise_if_cancelled()
-    return True
 
 
 async def stop(leading: asyncio.Task[None], *, seconds: Duration = STOP_SECONDS) -> None:
