@@ -22,6 +22,8 @@ LAST_TRY_SECONDS_MIN: Final = 0.01
 A try without time for a response would only turn `Unreachable` into `UnknownOutcome`.
 """
 
+STEP_SECONDS_MIN: Final = 0.25
+"""The least time for a step. It is below `OVERSLEPT_SECONDS`, or a silent store would look like a pause to the next step."""
 OVERSLEPT_SECONDS: Final = 0.5
 """How far behind its deadline a call must find itself to conclude that it could not run. A silent store ends it sooner."""
 LATE_STEP_SECONDS: Final = 3.0
@@ -88,7 +90,7 @@ def find_end_of_step(give_up_at: float, now: float, timeout: float) -> float:
     """
     if now > give_up_at + OVERSLEPT_SECONDS:
         return now + min(timeout, LATE_STEP_SECONDS)
-    return give_up_at
+    return max(give_up_at, now + min(timeout, STEP_SECONDS_MIN))
 
 
 def next_retry_delay(

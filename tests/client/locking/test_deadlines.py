@@ -148,13 +148,14 @@ async def test_grant_whose_responses_are_lost_is_unknown_and_leaves_the_key_free
     assert cluster.held() == {}
 
 
-async def test_call_that_is_paused_past_its_deadline_still_asks_a_healthy_store(
-    cluster: Cluster,
+@pytest.mark.parametrize("overslept", [-0.001, 0, 0.1, 0.3, 0.5, 0.6, 60])
+async def test_call_that_is_paused_until_its_deadline_still_asks_a_healthy_store(
+    cluster: Cluster, overslept: float
 ) -> None:
     hf = cluster.connect(ttl=TTL, timeout=TIMEOUT)
     await take_lock(hf, 0)
     cluster.pause(hf)
     asking = asyncio.create_task(hf.acquire_lock("k", wait=2))
-    await cluster.advance(60)
+    await cluster.advance(2 + TIMEOUT + overslept)
     cluster.resume(hf)
     assert await cluster.run(asking)
