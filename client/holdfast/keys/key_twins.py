@@ -5,7 +5,8 @@
     time 2  both change the same row
 
 The key stays as it is, because older workers and f-strings share it. The two callers are often in different processes, so neither
-can see the other. Each kind of value therefore has one *plain form*, which is never reported; every other form is.
+can see the other. Each kind of value therefore has one *plain form*, which is never reported. The other forms
+that this module knows are.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import contextlib
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal
 from enum import Enum
+from fractions import Fraction
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -104,11 +106,11 @@ def _find_plain_form(value: Any, text: str) -> _PlainForm | None:
         return _find_plain_member(value, text)
     if isinstance(value, str):
         return _PlainForm(str.__str__(value), "pass `str.__str__({0})`")
-    if isinstance(value, int | float | Decimal):
+    if isinstance(value, int | float | Decimal | Fraction):
         return _find_plain_number(value)
-    if isinstance(value, datetime | time):
+    if isinstance(value, date | time):
         return _find_plain_time(value)
-    if isinstance(value, dict | tuple):
+    if isinstance(value, dict | tuple) or type(value) is frozenset:
         return _find_plain_container(value, text)
     return None
 
@@ -125,40 +127,59 @@ def _find_plain_member(member: Enum, text: str) -> _PlainForm | None:
     )
 
 
-def _find_plain_number(number: int | float | Decimal) -> _PlainForm:
+def _find_plain_number(number: int | float | Decimal | Fraction) -> _PlainForm | None:
     if isinstance(number, bool):
         return _PlainForm(
             int(number), "write {{{0}.real}}, or annotate it as bool if no caller passes a number"
         )
     if isinstance(number, int):
         return _PlainForm(int(number), "pass `int({0})`")
-    if isinstance(number, float):
-        plain = int(number) if number.is_integer() else float(number)
+    if isinstance(number, Fraction) and number != float(number):
+        return None
+    if isinstance(number, float | Fraction):
+        plain = int(number) if number % 1 == 0 else float(number)
         return _PlainForm(plain, "pass `int({0}) if {0} % 1 == 0 else float({0})`")
     # Alone, `normalize` turns 1000 into 1E+3, and keeps the sign of -0.
     exact = Context(prec=max(len(number.as_tuple().digits), _DECIMAL_DIGITS))
     return _PlainForm(exact.add(exact.normalize(number), 0), "pass `{0}.normalize() + 0`")
 
 
-def _find_plain_time(moment: datetime | time) -> _PlainForm | None:
-    if moment.utcoffset() is None:
+def _find_plain_time(moment: date | time) -> _PlainForm | None:
+    """Return the built-in type, in UTC if `moment` has an offset."""
+    plain, expression = _convert_to_builtin_time(moment)
+    if plain != moment:  # a subclass may have nanoseconds
         return None
+    if isinstance(plain, datetime) and plain.utcoffset() is not None:
+        return _PlainForm(plain.astimezone(UTC), f"pass `{expression}.astimezone(UTC)`")
+    if isinstance(plain, time) and plain.utcoffset() is not None:
+        return _PlainForm(
+            datetime.combine(date(2000, 1, 1), plain).astimezone(UTC).timetz(),
+            "pass `datetime.combine(date.today(), {0}).astimezone(UTC).timetz()`",
+        )
+    return _PlainForm(plain, f"pass `{expression}`")
+
+
+def _convert_to_builtin_time(moment: date | time) -> tuple[date | time, str]:
+    """Return `moment` without its subclass, which may have a text of its own, and the expression that converts it."""
+    if type(moment) in (datetime, date, time):
+        return moment, "{0}"
     if isinstance(moment, datetime):
-        return _PlainForm(moment.astimezone(UTC), "pass `{0}.astimezone(UTC)`")
-    return _PlainForm(
-        datetime.combine(date(2000, 1, 1), moment).astimezone(UTC).timetz(),
-        "pass `datetime.combine(date.today(), {0}).astimezone(UTC).timetz()`",
-    )
+        return datetime.combine(moment, moment.timetz()), "datetime.combine({0}, {0}.timetz())"
+    if isinstance(moment, date):
+        return date.fromordinal(moment.toordinal()), "date.fromordinal({0}.toordinal())"
+    return datetime.combine(date.min, moment).timetz(), "datetime.combine(date.min, {0}).timetz()"
 
 
 def _find_plain_container(
-    container: dict[Any, Any] | tuple[Any, ...], text: str
+    container: dict[Any, Any] | tuple[Any, ...] | frozenset[Any], text: str
 ) -> _PlainForm | None:
-    """Return a `tuple`, or a `dict` in the order of its keys. Return None if `text` leaves out a part, which may be a secret."""
+    """Return a `tuple`, a `set`, or a `dict` in the order of its keys; None if `text` leaves out a part, which may be a secret."""
     parts = (*container, *container.values()) if isinstance(container, dict) else container
     if not all(repr(each) in text for each in parts):
         return None
     if isinstance(container, tuple):
         return _PlainForm(tuple(container), _NAME_THE_PARTS)
+    if isinstance(container, frozenset):
+        return _PlainForm(set(container), _NAME_THE_PARTS)
     items = sorted(container.items(), key=lambda item: repr(item[0]))
     return _PlainForm(dict(items), _NAME_THE_PARTS)

@@ -6,6 +6,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from fractions import Fraction
 from pathlib import PurePosixPath
 from typing import Annotated, Any, NamedTuple
 from uuid import UUID
@@ -38,6 +39,21 @@ class Token(str):
         return self[:4]
 
 
+class Moment(datetime):
+    def __str__(self):
+        return self.isoformat()
+
+
+class Day(date):
+    def __str__(self):
+        return self.strftime("%d.%m.%Y")
+
+
+class Hour(time):
+    def __str__(self):
+        return self.strftime("%H h")
+
+
 class Seat(NamedTuple):
     row: int
 
@@ -67,11 +83,18 @@ SCALAR_TWINS = [
     (1e16, 10**16),
     (True, 1),
     (OrderId(7), 7),
+    (Fraction(1, 2), 0.5),
+    (Moment(2030, 1, 7, tzinfo=UTC), datetime(2030, 1, 7, tzinfo=UTC)),
+    (Moment(2030, 1, 7, 10, tzinfo=BERLIN), datetime(2030, 1, 7, 9, tzinfo=UTC)),
+    (Moment.fromisoformat("2030-01-07T10:00"), datetime.fromisoformat("2030-01-07T10:00")),
+    (Day(2030, 1, 7), date(2030, 1, 7)),
+    (Hour(10), time(10)),
 ]
 COMPOSITE_TWINS = [
     ((1.0, "a"), (1, "a")),
     ([Region.EU], ["eu"]),
     (Seat(3), (3,)),
+    (frozenset({1}), {1}),
     ({"b": 1, "a": 2}, {"a": 2, "b": 1}),
     (OrderedDict(a=1), {"a": 1}),
     (Price(Decimal("1.50")), Price(Decimal("1.5"))),
@@ -86,6 +109,8 @@ WITHOUT_TWIN = [
     time(10, tzinfo=BERLIN),  # without a date, it has no offset
     timedelta(hours=25),
     0.5,
+    Fraction(1, 3),
+    Fraction(10**30),
     float("inf"),
     Decimal(1000),
     Decimal(10**30),
