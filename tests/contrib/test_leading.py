@@ -279,6 +279,23 @@ async def test_cancelling_all_tasks_leaves_the_cleanup_alone_until_it_is_repeate
     assert leader.task.cancelled()
 
 
+@pytest.mark.parametrize("has_returned", [False, True])
+async def test_cancelling_the_works_own_task_ends_the_campaign(
+    cluster: Cluster, stand: Any, has_returned: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    tasks = []
+
+    async def work(_grant: object) -> None:
+        tasks.append(asyncio.current_task())
+        if not has_returned:
+            await idle()
+
+    leader = await stand(work)
+    tasks[0].cancel()
+    await cluster.advance(10)
+    assert (leader.task.cancelled(), cluster.held(), caplog.messages) == (True, {}, [])
+
+
 async def fail(_grant: object = None) -> None:
     raise ValueError("a bug")
 

@@ -106,6 +106,8 @@ class _Term:
         self.is_ending: bool = False
         """Whether the leader has resigned, or its grant was released or completed."""
         self.has_failed: bool = False
+        self.is_task_cancelled: bool = False
+        """Whether the program has cancelled the work's own task, which ends the campaign as a shutdown does."""
         self._end = end
         self._loop = asyncio.get_running_loop()
         self._task = cast("asyncio.Task[None]", asyncio.current_task())
@@ -123,10 +125,11 @@ class _Term:
         outer = _enclosing_terms.set((*_enclosing_terms.get(), self._end))
         try:
             await self._run_work(work)
-            if not (self.has_failed or self._was_interrupted()):
+            if not (self.has_failed or self.is_task_cancelled or self._was_interrupted()):
                 # The work is finished, so a shutdown from here on ends the hold cleanly.
                 with suppress(asyncio.CancelledError):
                     await self._loop.create_future()
+                self.is_task_cancelled = not self._was_interrupted()
             elif hold_of(self.grant).state != "released":
                 self.grant.mark_failed()  # so that the successor gets the checkpoint
         finally:
@@ -155,10 +158,13 @@ class _Term:
         try:
             await work(self.grant)
         except asyncio.CancelledError as cancellation:
-            if not self._was_interrupted():  # the work has awaited a task that was cancelled
+            if self._was_interrupted():
+                if self._is_ended_by_work and (error := self._find_replaced_error(cancellation)):
+                    self._report_failure(error)
+            elif self._task.cancelling():
+                self.is_task_cancelled = True
+            else:  # the work has awaited a task that was cancelled
                 self._report_failure(cancellation)
-            elif self._is_ended_by_work and (error := self._find_replaced_error(cancellation)):
-                self._report_failure(error)
         except Exception as error:  # noqa: BLE001 - it is logged
             self._report_failure(error)
 
@@ -296,6 +302,8 @@ async def _stand_for_leader(
                     await term.run(work)
                 finally:
                     campaign.term = leadership._term = None  # noqa: SLF001 - as above
+            if term.is_task_cancelled:
+                raise asyncio.CancelledError
             seconds = AFTER_FAILURE_SECONDS if term.has_failed else AFTER_RESIGNATION_SECONDS
         except LockLost as error:
             log.info("leadership lost (%s); campaigning again", error.reason)
