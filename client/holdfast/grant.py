@@ -302,7 +302,7 @@ def wrap_hold(grant: Grant, hold: ClientHold) -> None:
 
 def detach_from_hold(grant: Grant) -> None:
     """Make `grant` a released one, although its lock stays held for other uses."""
-    wrap_hold(grant, hold_of(grant).build_released_copy())
+    grant._hold = hold_of(grant).build_released_copy()  # noqa: SLF001 - its fields stay as they are
 
 
 def hold_of(grant: Grant) -> ClientHold:

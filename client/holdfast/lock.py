@@ -22,7 +22,6 @@ from holdfast.runtime.mistakes import (
     detect_unawaited_calls,
     refuse_plain_with,
 )
-from holdfast.sessions.evidence import find_job_of
 from holdfast.sessions.ownership import is_in_context
 
 if TYPE_CHECKING:
@@ -184,10 +183,12 @@ class SharableLock(ActsWhenUsed):
             self._report_if_left_held(entry)
         hold = entry.hold
         if hold.reentries is not None:
-            hold.reentries.correct_guess(hold, entry)
+            if (meant := hold.reentries.take_back_guess(entry)) is not None:
+                hold.enter(entry)  # so that the release goes on as any other
+                hold.leave(meant)
             if caller is not hold.caller:
                 others = [it for it in list(self._entries) if it is not entry and not it.is_block]
-                hold.reentries.note_release_by_other(hold, others)
+                hold.reentries.note_release_by_other(others)
         if failed:
             hold.mark_failed()
         return entry
@@ -200,7 +201,7 @@ class SharableLock(ActsWhenUsed):
 
     def _find_stale_entry(self, found: LockEntry, caller: object) -> LockEntry | None:
         """Return an unreleased use whose lock has ended, if `found` is the caller's only because a pool has reused its thread."""
-        job = find_job_of(found.hold)
+        job = found.hold.find_job()
         if job is None or len(self._entries) == 1 or not job.has_left_its_context():
             return None
         earlier = takewhile(lambda each: each is not found, list(self._entries))
@@ -331,7 +332,7 @@ class Lock(SharableLock, Generic[G]):
         entry.cancelling_before = task.cancelling()
         if self._refused is not None:
             self._forget_refusal(task)
-        return entry.hold.find_grant(entry)  # type: ignore[return-value]  # the mode of the lock decides which class it has
+        return entry.hold.find_grant(entry)  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
 
     async def __aexit__(
         self,

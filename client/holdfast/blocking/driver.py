@@ -51,8 +51,9 @@ from holdfast.results.granted import GrantResponse
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
 from holdfast.runtime.threads import is_serving_calls
-from holdfast.sessions.evidence import ContextMark, add_record
+from holdfast.sessions.evidence import add_record
 from holdfast.sessions.hold import MANUAL, ClientHold
+from holdfast.sessions.pool_jobs import ContextMark
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 from holdfast import tracing, wire
 from holdfast.connection.admission import CONTINUING
 from holdfast.errors import Deadlock, NotAcquired, UnknownOutcome, Unreachable
-from holdfast.grant import wrap_hold
+from holdfast.grant import detach_from_hold, wrap_hold
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.options import BorrowingOptions, SkippableOptions
@@ -160,9 +160,8 @@ class Acquirer:
         """Raise `Deadlock`, unless the store will, if a writer waits for a lock of the caller that `call` cannot wait for."""
         own = own + self._holds.list_reads_on_loop(call.keys, call.options, call.holder)
         in_the_way = [each for each in own if not can_be_waited_for(each, call.options)]
-        is_named = len(in_the_way) == len(
-            own
-        )  # otherwise `check_call` hides the holder from the store
+        # If the call can wait for any of them, `check_call` hides its holder from the store.
+        is_named = len(in_the_way) == len(own)
         hold_by_key = {
             key: hold
             for hold in in_the_way
@@ -228,8 +227,8 @@ def _try_to_enter(
 ) -> bool:
     """Enter a lock of the caller again, or leave that to a blocking caller's thread. Return False if it has just ended."""
     if held.reentries is None:
-        held.reentries = Reentries()
-    held.reentries.add(held, call.user, grant)
+        held.reentries = Reentries(held.users, held.grant, detach_from_hold)
+    held.reentries.add(call.user, grant)
     held.is_unclean_on_error |= call.options.unclean_on_error
     if takeover is not None or held.enter_again(call.user, call.stop_body):
         return True

@@ -19,6 +19,7 @@ from holdfast.sessions.hold import MANUAL
 from holdfast.sessions.holds import describe_holder, list_registries
 from holdfast.sessions.lost_locks import has_ended
 from holdfast.sessions.ownership import Claim, KeyCall, judge_claim, judge_claim_after_loss
+from holdfast.sessions.pool_jobs import ContextMark, find_running_job
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -91,7 +92,7 @@ def note_grant(
     """Link a lock from `acquire_lock` to its `record`, and to the `client` that it keeps alive."""
     hold.record, record.hold, hold.client = record, hold, client
     if isinstance(hold.caller, asyncio.Task) and not record.is_private:
-        hold.context_mark = evidence.ContextMark()
+        hold.context_mark = ContextMark()
     if hold.state == "lost":  # before it had a record
         holds.count_as_lost(hold)
     # The store has granted their keys again, which shows their loss before any renewal does.
@@ -119,7 +120,7 @@ def note_own_release(holds: HoldRegistry, hold: ClientHold, caller: object) -> N
 def _remember_job(holds: HoldRegistry, record: AcquireRecord) -> None:
     """Remember the pool's job that has made `record`, if a lost lock of its key is unreleased."""
     key = record.key or ""
-    if key in holds.lost.by_key and (job := evidence.find_running_job()) is not None:
+    if key in holds.lost.by_key and (job := find_running_job()) is not None:
         with holds.lost.mutex:
             if holds.lost.list_unreleased(key, _find_live_call(holds, key)):
                 holds.lost.remember_job(record, job)

@@ -31,7 +31,6 @@ import weakref
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from holdfast.runtime.contexts import find_pool_job
 from holdfast.sessions.hold import AcquireRecord
 
 if TYPE_CHECKING:
@@ -50,55 +49,8 @@ newest_record: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars
     "holdfast acquire record", default=None
 )
 """The head of the current context's list. Walk it with a loop, because an abandoned generator can swallow Ctrl-C."""
-_probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
-"""A variable that is set only for its token, which the same context accepts, and none of its copies."""
 moments: Final = itertools.count(1)
 """A counter that orders the remembered calls and the lookups of the blocking client's methods."""
-
-
-class ContextMark:
-    """Recognizes the very context in which it was created. It keeps that context alive."""
-
-    __slots__ = ("_token",)
-
-    def __init__(self) -> None:
-        self._token = _probe.set(None)
-
-    def is_current(self) -> bool:
-        """Return whether the code runs in the marked context itself, rather than in a copy or in another one."""
-        try:
-            _probe.reset(self._token)
-        except (ValueError, RuntimeError):
-            return False
-        self._token = _probe.set(None)  # a token works only once
-        return True
-
-
-class PoolJob(NamedTuple):
-    """The job of a `ThreadPoolExecutor` that has made a call, and the context in which it has run."""
-
-    identity: object
-    context: ContextMark
-
-    def has_left_its_context(self) -> bool:
-        """Return whether the current code is a later job that shares this job's context only because it shares its thread.
-
-        `run_in_executor` and `submit` run all jobs in the thread's own context. `sync_to_async` runs each in a copy of its task's
-        context, and carries the records back, so a job that finds a record there does continue that call.
-        """
-        return self.context.is_current() and find_pool_job() is not self.identity
-
-
-def find_job_of(hold: ClientHold) -> PoolJob | None:
-    """Return the job of a thread pool that has acquired `hold`, or None."""
-    identity, context = hold.job, hold.context_mark
-    return None if identity is None or context is None else PoolJob(identity, context)
-
-
-def find_running_job() -> PoolJob | None:
-    """Return the job of a thread pool that runs the current code, or None."""
-    identity = find_pool_job()
-    return None if identity is None else PoolJob(identity, ContextMark())
 
 
 class RememberedCall(NamedTuple):

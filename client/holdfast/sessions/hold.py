@@ -7,24 +7,25 @@ caller cannot know which of its changes took effect.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import describe_keys
 from holdfast.runtime.forks import count_forks
 from holdfast.sessions.handover import END, Handover
+from holdfast.sessions.pool_jobs import PoolJob
+from holdfast.sessions.reentries import is_block
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from contextvars import Context
 
     from holdfast.connection.requester import FirstTry
-    from holdfast.grant import Grant
     from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
-    from holdfast.sessions.evidence import ContextMark, PoolJob
     from holdfast.sessions.lease import HoldTimeLimit, Lease
+    from holdfast.sessions.pool_jobs import ContextMark
     from holdfast.sessions.reentries import Reentries
     from holdfast.table.operations import ReleaseOutcome
     from holdfast.wire import AttemptMark
@@ -34,7 +35,12 @@ Loss: TypeAlias = tuple[LossCode, str]
 
 LEASE_EXPIRED_MESSAGE: Final = "the lease ran out before a renewal was acknowledged"
 
-MANUAL: Final = object()
+
+class _ManualUser:
+    is_block: Final = False
+
+
+MANUAL: Final[object] = _ManualUser()
 """The sentinel in `ClientHold.users` for a lock that was taken with `acquire_lock` instead of a `with` block."""
 
 
@@ -338,7 +344,7 @@ class ClientHold(Handover):
     @property
     def admits_readers(self) -> bool:
         """Whether a nested reader may enter the lock ahead of a waiting writer."""
-        return self.reentries is None or self.reentries.admits_readers(self)
+        return self.reentries is None or self.reentries.admits_readers
 
     @property
     def is_only_kept(self) -> bool:
@@ -370,23 +376,14 @@ class ClientHold(Handover):
         """Return the blocks and `acquire_lock` calls that use the lock, outermost first."""
         return _select_running(list(self.users))
 
-    def list_acquires(self, grant: Grant) -> list[object]:
-        """Return the users that have `grant` and last until an explicit release, outermost first."""
-        return [each for each in self._list_users_of(grant) if not is_block(each)]
+    def find_grant(self, user: object) -> Any:
+        """Return the `Grant` that `user` has been given."""
+        return self.grant if self.reentries is None else self.reentries.find_grant(user)
 
-    def _list_users_of(self, grant: Grant) -> list[object]:
-        if self.reentries is None:
-            return self.list_running_users() if grant is self.grant else []
-        return _select_running(self.reentries.list_users(self, grant))
-
-    def find_grant(self, user: object) -> Grant:
-        """Return the grant that `user` has been given."""
-        own = cast("Grant", self.grant)
-        return own if self.reentries is None else self.reentries.grants.get(user, own)
-
-    def pass_callbacks_to(self, grant: Grant) -> None:
-        """Let the callbacks get `grant`, because the use of their present one has ended."""
-        self.grant = grant
+    def find_job(self) -> PoolJob | None:
+        """Return the job of a thread pool that has acquired the lock, or None."""
+        identity, context = self.job, self.context_mark
+        return None if identity is None or context is None else PoolJob(identity, context)
 
     # -- borrowing keys
 
@@ -447,10 +444,20 @@ class ClientHold(Handover):
                 self.mark_failed()
         users.pop(user, None)
         if self.reentries is not None:
-            self.reentries.remove(self, user, is_kept=is_kept)
+            self._forget_user(self.reentries, user, is_kept=is_kept)
         if self.grant is None:  # the hold has ended under this user
             self.drop_references()
         return not users and count_forks() == self._forks
+
+    def _forget_user(self, reentries: Reentries, user: object, *, is_kept: bool) -> None:
+        """End the grant of a reader that has left others behind, unless its transaction goes on using it (`is_kept`)."""
+        grant, others = reentries.remove(user), list(self.users)
+        is_read = self.response.mode == "shared" and self.remaining() > 0.0
+        if grant is None or is_kept or not (is_read and others):
+            return
+        if self.grant is grant:  # the callbacks need one that is still in use
+            self.grant = reentries.find_grant(others[0])
+        reentries.detach_grant(grant)
 
     def _pass_to_transactions(self, kept: KeptState, user: object) -> bool:
         """Let the open transactions of `user` keep the lock. Return whether it has `transaction=`, and the lock is kept."""
@@ -467,25 +474,25 @@ class ClientHold(Handover):
             return list(self.users) == [user]
         return self.list_running_users() == [user]
 
-    def innermost_user(self, grant: Grant | None = None) -> object:
+    def innermost_user(self, grant: object = None) -> object:
         """Return the use that a release of `grant` ends, or None: its innermost acquire, or else its innermost block.
 
-        Several uses have one grant only with `reentrant=True`. Without an argument, this is about the lock's first grant.
+        Several uses have one grant only with `reentrant=True`. Without an argument, this is about the grant of the callbacks.
         """
-        if self.kept is None and self.reentries is None:
-            users = list(self.users)
+        if self.reentries is None:
+            users = list(self.users) if self.kept is None else self.list_running_users()
         else:
-            grant = grant or cast("Grant", self.grant)
-            users = self.list_acquires(grant) or self._list_users_of(grant)
+            users = _select_running(self.reentries.list_users(grant or self.grant))
+            users = [each for each in users if not is_block(each)] or users
         return users[-1] if users else None
 
     def choose_user_to_end(self, handle: object) -> object:
         """Return the use that an explicit release is about to end. `handle` is a grant, or `MANUAL` for a release by key."""
         if handle is MANUAL:
             return MANUAL
-        user = self.innermost_user(cast("Grant", handle))
+        user = self.innermost_user(handle)
         if self.reentries is not None and user is not None:
-            self.reentries.note_guess(self, user)
+            self.reentries.note_guess(user)
         return user
 
     async def release_use(self, user: object) -> bool:
@@ -499,7 +506,7 @@ class ClientHold(Handover):
         self._mark_unused(user)
         self.users.pop(user, None)
         if self.reentries is not None:
-            self.reentries.remove(self, user, is_kept=False)
+            self._forget_user(self.reentries, user, is_kept=False)
         if not self.users:
             self.abandon()
 
@@ -644,8 +651,3 @@ class ClientHold(Handover):
 
 def _select_running(users: list[object]) -> list[object]:
     return [each for each in users if not isinstance(each, (TransactionUse, ClientHold))]
-
-
-def is_block(user: object) -> bool:
-    """Return whether the use of `user` ends by itself, rather than by a call of `release` or `release_lock`."""
-    return user is not MANUAL and getattr(user, "is_block", True)

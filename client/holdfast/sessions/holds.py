@@ -106,7 +106,7 @@ class HoldRegistry:
     def count_as_lost(self, hold: ClientHold) -> None:
         """Expect a release from the worker that has lost `hold`, if that lock is from `acquire_lock`. Idempotent."""
         if hold.is_manual and hold.record is not None:
-            self.lost.add(hold.record, evidence.find_job_of(hold))
+            self.lost.add(hold.record, hold.find_job())
 
     def warn_once(self, message: str, key: str) -> None:
         """Warn of a likely misuse of a key, once per client and message, because a correct program may trigger the warning too."""
@@ -120,12 +120,13 @@ class HoldRegistry:
 
     def find_manual_hold(self, key: str) -> ClientHold | None:
         """Return the lock on `key` that was taken with `acquire_lock`. If there are two, the older one has expired."""
-        if (found := self.by_key.get(key)) is not None:
-            for hold in reversed(list(found.values())):
-                if hold.is_manual:
-                    return hold
-                if hold.kept is not None and (borrower := _find_manual_borrower(hold, key)):
-                    return borrower
+        found = list(self.by_key.get(key, {}).values())
+        for hold in reversed(found):
+            if hold.is_manual:
+                return hold
+        for hold in found:
+            if hold.kept is not None and (borrower := _find_manual_borrower(hold, key)):
+                return borrower
         return None
 
     def list_earlier_manual_holds(self, hold: ClientHold) -> list[ClientHold]:

@@ -25,8 +25,8 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from holdfast.sessions.evidence import PoolJob
     from holdfast.sessions.hold import AcquireRecord
+    from holdfast.sessions.pool_jobs import PoolJob
 
 LOST_LOCKS_MAX: Final = 100_000
 """The number of lost locks that a client remembers. A program may let all its locks run out, and never release one."""

@@ -20,110 +20,125 @@ Like the hold, this state has no mutex. Every change can be repeated, and every 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, cast
-
-from holdfast.grant import detach_from_hold
-from holdfast.sessions.hold import is_block
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from holdfast.grant import Grant
-    from holdfast.sessions.hold import ClientHold
+    from collections.abc import Callable, Collection, Sequence
 
 GUESSES_MAX: Final = 256
 """The number of guesses that can be taken back. A loop under one outer lock may release each inner use by the shared grant."""
 
 
+def is_block(user: object) -> bool:
+    """Return whether the use of `user` ends by itself, rather than by a call of `release` or `release_lock`."""
+    return getattr(user, "is_block", True)
+
+
 class Reentries:
-    """The uses of one hold besides the first. The hold passes itself to each method, so that the two form no cycle."""
+    """The uses of one hold besides the first. It only compares grants, because `Grant` builds on the hold."""
 
-    __slots__ = ("_admitting_blocks", "_guessed", "_is_passed_on", "grants")
+    __slots__ = (
+        "_admitting_blocks",
+        "_first_grant",
+        "_guessed",
+        "_is_passed_on",
+        "_users",
+        "detach_grant",
+        "grants",
+    )
 
-    def __init__(self) -> None:
-        self.grants: Final[dict[object, Grant]] = {}
-        """The grant of each later user. Any other user has the hold's own."""
+    def __init__(
+        self, users: Collection[object], first_grant: object, detach_grant: Callable[[Any], None]
+    ) -> None:
+        """`users` are those of the hold, which goes on changing them. `detach_grant` makes a grant a released one."""
+        self.grants: Final[dict[object, object]] = {}
+        """The grant of each later user. Any other user has the first one."""
+        self.detach_grant: Final = detach_grant
+        self._users = users
+        self._first_grant = first_grant
         self._admitting_blocks: set[object] = set()
-        self._guessed: dict[object, Grant] = {}
+        self._guessed: dict[object, object] = {}
         """The users that a shared grant has ended while it may have meant another one, oldest first."""
         self._is_passed_on = False
 
-    def add(self, hold: ClientHold, user: object, grant: Grant) -> None:
-        """Give `grant` to `user`, which is about to enter `hold`."""
-        if is_block(user) and self._is_first_use_open(hold):
+    def add(self, user: object, grant: object) -> None:
+        """Give `grant` to `user`, which is about to enter the hold."""
+        if is_block(user) and self._is_first_use_open():
             self._admitting_blocks.add(user)
         self.grants[user] = grant
 
-    def remove(self, hold: ClientHold, user: object, *, is_kept: bool) -> None:
-        """Forget a `user` that has left `hold`. `is_kept` says that its transaction goes on using its grant."""
+    def remove(self, user: object) -> object:
+        """Forget a `user` that has left the hold. Return its grant if no other user has that one, and otherwise None."""
         self._admitting_blocks.discard(user)
-        grant = self.grants.pop(user, cast("Grant | None", hold.grant))
-        if grant is None or is_kept or grant.mode != "shared" or hold.remaining() <= 0.0:
-            return
-        others = list(hold.users)
-        if others and not self.list_users(hold, grant):
-            if hold.grant is grant:
-                hold.pass_callbacks_to(hold.find_grant(others[0]))
-            detach_from_hold(grant)
-
-    def list_users(self, hold: ClientHold, grant: Grant) -> list[object]:
-        """Return the users of `hold` that have `grant`, with the later ones last and in the order in which they have entered."""
-        grants = self.grants.copy()
-        first = set(hold.users).difference(grants) if grant is hold.grant else ()
-        later = [user for user, given in grants.items() if given is grant and user in hold.users]
-        return [*first, *later]
+        grant = self.grants.pop(user, self._first_grant)
+        return None if self.list_users(grant) else grant
 
     def clear(self) -> None:
-        """Let go of all users and grants, because the hold has ended."""
+        """Let go of all later users and all grants, because the hold has ended."""
+        self._first_grant = None
         self.grants.clear()
         self._admitting_blocks.clear()
         self._guessed.clear()
 
+    def find_grant(self, user: object) -> object:
+        """Return the grant that `user` has been given."""
+        return self.grants.get(user, self._first_grant)
+
+    def list_users(self, grant: object) -> list[object]:
+        """Return the users that have `grant`, with the later ones last and in the order in which they have entered."""
+        grants, users = self.grants.copy(), self._users
+        first = set(users).difference(grants) if grant is self._first_grant else ()
+        later = [user for user, given in grants.items() if given is grant and user in users]
+        return [*first, *later]
+
+    def _list_acquires(self, grant: object) -> list[object]:
+        return [each for each in self.list_users(grant) if not is_block(each)]
+
     # -- nested readers
 
-    def admits_readers(self, hold: ClientHold) -> bool:
-        """Return whether a nested reader may enter `hold` ahead of a waiting writer."""
-        is_block_running = not self._admitting_blocks.isdisjoint(list(hold.users))
-        return is_block_running or self._is_first_use_open(hold)
+    @property
+    def admits_readers(self) -> bool:
+        """Whether a nested reader may enter the hold ahead of a waiting writer."""
+        is_block_running = not self._admitting_blocks.isdisjoint(list(self._users))
+        return is_block_running or self._is_first_use_open()
 
-    def note_release_by_other(self, hold: ClientHold, acquires: Sequence[object]) -> None:
+    def note_release_by_other(self, acquires: Sequence[object]) -> None:
         """Record that another task or thread calls `release()` of a lock object, whose other open `acquires` are given.
 
         That call names no use. If it may have meant the first one, as with a dispatcher's jobs, the first use counts as ended.
         """
-        if any(each in hold.users and each not in self.grants for each in acquires):
+        if any(each in self._users and each not in self.grants for each in acquires):
             self._is_passed_on = True
 
-    def _is_first_use_open(self, hold: ClientHold) -> bool:
+    def _is_first_use_open(self) -> bool:
         """Return whether the first user is still there, or a transaction keeps the hold."""
-        return not self._is_passed_on and bool(set(hold.users).difference(self.grants))
+        return not self._is_passed_on and bool(set(self._users).difference(self.grants))
 
     # -- uses that share a grant
 
-    def note_guess(self, hold: ClientHold, user: object) -> None:
+    def note_guess(self, user: object) -> None:
         """Record that `release_lock(grant)` is about to end `user`, if other acquires have that grant too."""
-        grant = hold.find_grant(user)
-        others = [each for each in hold.list_acquires(grant) if each is not user]
+        grant = self.find_grant(user)
+        others = [each for each in self._list_acquires(grant) if each is not user]
         if others:
             self._guessed[user] = grant
             for oldest in list(self._guessed)[:-GUESSES_MAX]:
                 self._guessed.pop(oldest, None)
 
     def is_guessed(self, user: object) -> bool:
-        """Return whether `user` was ended by a guess that `correct_guess` could still take back."""
+        """Return whether `user` was ended by a guess that can still be taken back."""
         return user in self._guessed
 
-    def correct_guess(self, hold: ClientHold, user: object) -> None:
-        """Reopen `user`, whose own release has now arrived, and end the acquire that an earlier release of its grant has meant.
+    def take_back_guess(self, user: object) -> object:
+        """Return the acquire to end in place of `user`, which a guess has ended before its own release came. Or return None.
 
         time 0  `outer.acquire()` and `inner.acquire()` return one grant
         time 1  `release_lock(grant)` means the outer acquire, but ends the inner one
         time 2  `inner.release()` finds its use ended; unless it ends the outer one, the key stays held
         """
         grant = self._guessed.pop(user, None)
-        if grant is None or not (others := hold.list_acquires(grant)):
-            return
-        self.note_guess(hold, others[-1])
+        if grant is None or not (others := self._list_acquires(grant)):
+            return None
+        self.note_guess(others[-1])
         self.grants[user] = grant
-        hold.enter(user)
-        hold.leave(others[-1])
+        return others[-1]
