@@ -22,6 +22,7 @@ from holdfast.runtime.mistakes import (
     detect_unawaited_calls,
     refuse_plain_with,
 )
+from holdfast.sessions.evidence import find_job_of
 from holdfast.sessions.ownership import is_in_context
 
 if TYPE_CHECKING:
@@ -201,7 +202,7 @@ class SharableLock(ActsWhenUsed):
 
     def _find_stale_entry(self, found: LockEntry, caller: object) -> LockEntry | None:
         """Return an unreleased use whose lock has ended, if `found` is the caller's only because a pool has reused its thread."""
-        job = found.hold.find_job()
+        job = find_job_of(found.hold)
         if job is None or len(self._entries) == 1 or not job.has_left_its_context():
             return None
         earlier = takewhile(lambda each: each is not found, list(self._entries))

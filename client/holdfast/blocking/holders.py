@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, cast
 
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity
-from holdfast.sessions.evidence import newest_record
+from holdfast.sessions.evidence import find_job_of, newest_record
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions
@@ -91,6 +91,6 @@ def _should_share_holder(hold: ClientHold, options: LockOptions, job: object) ->
         return True
     if hold.kept is not None:
         return hold.is_attempt  # otherwise another job must name the transaction to share its lock
-    if (earlier := hold.find_job()) is not None and earlier.has_left_its_context():
+    if (earlier := find_job_of(hold)) is not None and earlier.has_left_its_context():
         return False
     return options.reentrant or not (options.wait_seconds > 0 or options.is_reader)

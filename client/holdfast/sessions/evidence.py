@@ -32,6 +32,7 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from holdfast.sessions.hold import AcquireRecord
+from holdfast.sessions.pool_jobs import PoolJob
 
 if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
@@ -91,6 +92,12 @@ def find_last_call(
             refusals += 1
         record = record.previous
     return None, refusals
+
+
+def find_job_of(hold: ClientHold) -> PoolJob | None:
+    """Return the job of a thread pool that has acquired `hold`, or None."""
+    identity, context = hold.job, hold.context_mark
+    return None if identity is None or context is None else PoolJob(identity, context)
 
 
 def is_listed(wanted: AcquireRecord, newest: AcquireRecord | None = None) -> bool:

@@ -14,7 +14,6 @@ from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import describe_keys
 from holdfast.runtime.forks import count_forks
 from holdfast.sessions.handover import END, Handover
-from holdfast.sessions.pool_jobs import PoolJob
 from holdfast.sessions.reentries import is_block
 
 if TYPE_CHECKING:
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
     from holdfast.sessions.lease import HoldTimeLimit, Lease
-    from holdfast.sessions.pool_jobs import ContextMark
+    from holdfast.sessions.pool_jobs import ContextMark, PoolJob
     from holdfast.sessions.reentries import Reentries
     from holdfast.table.operations import ReleaseOutcome
     from holdfast.wire import AttemptMark
@@ -379,11 +378,6 @@ class ClientHold(Handover):
     def find_grant(self, user: object) -> Any:
         """Return the `Grant` that `user` has been given."""
         return self.grant if self.reentries is None else self.reentries.find_grant(user)
-
-    def find_job(self) -> PoolJob | None:
-        """Return the job of a thread pool that has acquired the lock, or None."""
-        identity, context = self.job, self.context_mark
-        return None if identity is None or context is None else PoolJob(identity, context)
 
     # -- borrowing keys
 

@@ -106,7 +106,7 @@ class HoldRegistry:
     def count_as_lost(self, hold: ClientHold) -> None:
         """Expect a release from the worker that has lost `hold`, if that lock is from `acquire_lock`. Idempotent."""
         if hold.is_manual and hold.record is not None:
-            self.lost.add(hold.record, hold.find_job())
+            self.lost.add(hold.record, evidence.find_job_of(hold))
 
     def warn_once(self, message: str, key: str) -> None:
         """Warn of a likely misuse of a key, once per client and message, because a correct program may trigger the warning too."""

@@ -283,7 +283,7 @@ def _is_of_earlier_job(call: AcquireRecord) -> bool:
     time 1  it calls `grant_of(k)` for the stale worker; the context's last call is the successor's
     """
     hold = call.hold
-    job = call.job if hold is None else hold.find_job()
+    job = call.job if hold is None else evidence.find_job_of(hold)
     if job is not None:
         return job.has_left_its_context()
     is_by_pool = call.is_private or getattr(call.find_caller(), "is_pooled", False)
