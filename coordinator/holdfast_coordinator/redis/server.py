@@ -68,7 +68,7 @@ class RedisServer:
     ) -> None:
         """Start listening on `host` and `port`, or raise `OSError`."""
         self.listener = connections.ConnectionListener(
-            http.connection_limiter, self._create_stream, certificate
+            http.connection_limiter, self._create_stream, certificate, http.handshake_scheduler
         )
         await self.listener.open(host, port, BACKLOG)
         self.port = self.listener.port

@@ -37,7 +37,7 @@ _Input = list[bytes] | Exception | None
 """A request, the error that parsing it raised, or None if it is incomplete."""
 
 
-class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
+class RedisConnectionProtocol(SlotHoldingProtocol):
     """The asyncio protocol of one Redis connection.
 
     `create_dispatcher` is called on connect. The future `disconnected` completes when the connection closes.

@@ -22,6 +22,7 @@ import os
 import socket
 import struct
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
@@ -30,10 +31,8 @@ from aiohttp import StreamReader, web
 from aiohttp.http_parser import HttpRequestParser
 
 from holdfast import wire
-from holdfast.protocol.problems import bad_request
-from holdfast.protocol.wrong_port import looks_like_http
-from holdfast_coordinator.http.server import problem_responses
-from holdfast_coordinator.http.server.fast_path import FAST_PATH_REQUEST_LINES, encode_http_response
+from holdfast_coordinator.http.server.fast_path import FAST_PATH_REQUEST_LINES
+from holdfast_coordinator.http.server.handshakes import accept_tls
 
 if TYPE_CHECKING:
     import ssl
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.http.server.fast_path import FastPathRequest, HttpFastPath
+    from holdfast_coordinator.http.server.handshake_scheduler import HandshakeScheduler
     from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
 
 log = structlog.get_logger("holdfast.http")
@@ -50,9 +50,6 @@ ACCEPT_BATCH_MAX: Final = 128
 
 ACCEPT_RETRY_SECONDS: Final = 0.1
 """Delay before accepting connections again after running out of file descriptors or memory."""
-
-TLS_HANDSHAKE_TIMEOUT_SECONDS: Final = 10.0
-"""Timeout of the TLS handshake; five intercontinental round trips with one lost packet take under 3 s."""
 
 RESPONSE_WRITE_TIMEOUT_SECONDS: Final = 30.0
 """Time allowed for a client to read a buffered response: enough for 1,000 locks over a poor mobile link."""
@@ -76,9 +73,6 @@ REASON_PER_PEER_LIMIT: Final = "connections_per_peer_max"
 REASON_TLS_FAILED: Final = "tls_failed"
 REASON_HEADER_TIMEOUT: Final = "head_read_ms_max"
 REASON_WRITE_TIMEOUT: Final = "answer_not_taken"
-
-PLAINTEXT_DISCARD_BYTES_MAX: Final = 64 * 1024
-"""Bytes of a plain HTTP request discarded before closing, because unread data causes a reset that can overtake the response."""
 
 
 class ConnectionLimiter:
@@ -141,7 +135,7 @@ def normalize_peer_address(peername: Any) -> str:
     return str(address)
 
 
-class SlotHoldingProtocol(asyncio.BaseProtocol):
+class SlotHoldingProtocol(asyncio.Protocol):
     """The base protocol of HTTP and Redis connections that occupy a slot in the connection limiter.
 
     A subclass sets `was_established` in `connection_made` and calls `release_slot` in `connection_lost`. If the TLS
@@ -409,6 +403,7 @@ class ConnectionListener:
     _limiter: ConnectionLimiter
     _protocol_factory: Callable[[], SlotHoldingProtocol]
     _certificate: ReloadingServerTlsContext | None
+    _scheduler: HandshakeScheduler
 
     def __post_init__(self) -> None:
         self._sockets: list[socket.socket] = []
@@ -501,25 +496,21 @@ class ConnectionListener:
         connection = self._protocol_factory()
         connection.connection_limiter = self._limiter
         connection.release_slot = lambda: self._release_client(raw, peer)
-        loop, certificate = asyncio.get_running_loop(), self._certificate
         try:
-            if certificate is None:
-                await loop.connect_accepted_socket(lambda: connection, raw)
-            elif await _reject_if_plaintext(raw, TLS_HANDSHAKE_TIMEOUT_SECONDS):
-                self._limiter.on_dropped(REASON_TLS_FAILED)
+            if self._certificate is None:
+                await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, raw)
             else:
-                self.tls_context = certificate.contexts()
-                await loop.connect_accepted_socket(
-                    lambda: connection,
-                    raw,
-                    ssl=self.tls_context,
-                    ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_SECONDS,
-                )
+                load_context = partial(self._load_tls_context, self._certificate)
+                await accept_tls(raw, connection, load_context, self._scheduler)
         except OSError:  # handshake failure, disconnect or timeout
             self._limiter.on_dropped(REASON_TLS_FAILED)
         finally:
             if not connection.was_established:
                 self._release_client(raw, peer)
+
+    def _load_tls_context(self, certificate: ReloadingServerTlsContext) -> ssl.SSLContext:
+        self.tls_context = certificate.contexts()
+        return self.tls_context
 
     def _release_client(self, raw: socket.socket, peer: str) -> None:
         self._clients.pop(raw, None)
@@ -538,45 +529,3 @@ def _reset_socket(raw: socket.socket) -> None:
     """Close a socket with a TCP reset by setting a linger time of zero."""
     with raw:
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-
-
-async def _reject_if_plaintext(raw: socket.socket, seconds: float) -> bool:
-    """Send an error and close the socket if the client speaks plain HTTP, and return whether that happened.
-
-    The error suggests https; after a bare disconnect, the client would retry until its deadline. The first bytes are only peeked
-    at, so they remain in the socket for the TLS handshake.
-
-    Raises:
-        OSError: The socket failed or stayed silent for `seconds`. The socket has been closed.
-    """
-    try:
-        first = await _peek_first_bytes(raw, seconds)
-    except BaseException:
-        raw.close()
-        raise
-    if not looks_like_http(first):
-        return False
-    with raw, contextlib.suppress(OSError):  # the client may have disconnected
-        raw.recv(PLAINTEXT_DISCARD_BYTES_MAX)
-        raw.send(_encode_tls_required_response())
-    return True
-
-
-async def _peek_first_bytes(raw: socket.socket, seconds: float) -> bytes:
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(raw, readable.set)
-    try:
-        async with asyncio.timeout(seconds):
-            await readable.wait()
-    finally:
-        loop.remove_reader(raw)
-    return raw.recv(4, socket.MSG_PEEK)
-
-
-def _encode_tls_required_response() -> bytes:
-    problem = bad_request("address", "uses plain HTTP, but this port speaks TLS; write https://")
-    headers = f"Content-Type: {wire.MEDIA_PROBLEM}\r\nConnection: close\r\n"
-    return encode_http_response(
-        problem.status, headers.encode(), problem_responses.encode_error_body(problem)
-    )

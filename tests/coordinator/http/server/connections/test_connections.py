@@ -15,7 +15,7 @@ import trustme
 
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import HttpServer, start_http
-from holdfast_coordinator.http.server import app, connections
+from holdfast_coordinator.http.server import app, connections, handshakes
 from holdfast_coordinator.http.server.connections import ConnectionLimiter, normalize_peer_address
 from holdfast_coordinator.process import descriptors
 from holdfast_coordinator.process.server_certificates import (
@@ -360,7 +360,7 @@ async def secure(node: Any, tmp_path: Path) -> AsyncIterator[tuple[HttpServer, s
 async def test_incomplete_tls_handshake_counts_toward_limit_and_times_out(
     secure: tuple[HttpServer, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "TLS_HANDSHAKE_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(handshakes, "TLS_HANDSHAKE_TIMEOUT_SECONDS", 0.5)
     server, context = secure
     silent = [await connect(server.port, peer=THERE) for _ in range(3)]
     reader, writer = await connect(server.port, peer=THERE)
