@@ -46,6 +46,7 @@ from holdfast_coordinator.raft.engine import Engine
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
+from holdfast_coordinator.raft.storage.disk import ERRNOS_OF_FULL_DISK
 from holdfast_coordinator.redis import RedisListenError, RedisServer, start_redis
 from holdfast_coordinator.stalls import StallWatchdog
 
@@ -74,7 +75,11 @@ EXIT_FAILED = 1
 EXIT_CONFIGURATION = 2
 EXIT_TEMPORARY = 75
 """EX_TEMPFAIL of sysexits.h. Service managers restart the node after it, unlike after `EXIT_CONFIGURATION`."""
-PASSING_DISK_ERRNOS = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENFILE, errno.ENOMEM)
+PASSING_DISK_ERRNOS = (
+    *(errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENFILE, errno.ENOMEM),
+    *ERRNOS_OF_FULL_DISK,
+)
+"""The errors of a disk that can end without any change to the node, as when log rotation makes room."""
 
 
 def run(
@@ -251,7 +256,7 @@ def choose_start_exit_code(failure: Exception) -> int:
     """Return the exit code for a failed start, depending on whether a later start may succeed unchanged.
 
     At boot, an address may not be assigned or resolvable yet, the previous process may still hold the port, and the clock may
-    not be set.
+    not be set. A full disk may get room.
     """
     # The record store's errors have only a text, and so has the summary of several damaged files.
     if any(os.strerror(number) in str(failure) for number in PASSING_DISK_ERRNOS):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
+import shutil
 import socket
 from typing import TYPE_CHECKING
 
@@ -14,12 +16,20 @@ from holdfast_coordinator.config import INSECURE, load
 from holdfast_coordinator.http import HttpListenError
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.process.service_manager import SystemdNotifier
-from holdfast_coordinator.raft.storage.disk import OsFile
+from holdfast_coordinator.raft.storage.disk import OsDirectory, OsDisk, OsFile
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 LISTENERS = ("http", "raft", "redis")
+CHANGES_OF_A_DISK = (
+    (OsDisk, "open_directory"),
+    *((OsDirectory, name) for name in ("lock", "create", "rename", "sync")),
+    *((OsFile, name) for name in ("write", "preallocate", "sync")),
+)
+"""The calls that can need room."""
+CHANGES_OF_A_START_MAX = 200
+"""Several times as many as a first start makes."""
 
 
 @pytest.fixture
@@ -72,6 +82,51 @@ async def test_read_error_exits_with_retryable_code_75(tmp_path, ports, name, mo
     monkeypatch.setattr(OsFile, "read", read_or_fail)
     assert await start_node(tmp_path, ports) == 75
     assert os.strerror(errno.EIO) in capsys.readouterr().err
+
+
+class FillingDisk:
+    """Lets a number of changes of the data directory succeed, and fails all later ones with the error `number`."""
+
+    def __init__(self, monkeypatch, number):
+        self.changes_left = math.inf
+        self._number = number
+        for owner, name in CHANGES_OF_A_DISK:
+            monkeypatch.setattr(owner, name, self._limit(getattr(owner, name)))
+
+    def _limit(self, change):
+        def change_or_fail(*arguments):
+            self.changes_left -= 1
+            if self.changes_left < 0:
+                raise OSError(self._number, os.strerror(self._number))
+            return change(*arguments)
+
+        return change_or_fail
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT], ids=errno.errorcode.get)
+@pytest.mark.parametrize("is_first_start", [True, False])
+async def test_disk_that_fills_at_any_write_of_a_start_exits_75_and_the_next_start_succeeds(
+    tmp_path, ports, number, is_first_start, monkeypatch, capsys
+):
+    """The HTTP port is taken, so a start that has made all its writes ends there."""
+    disk = FillingDisk(monkeypatch, number)
+
+    async def start(changes_left):
+        disk.changes_left = changes_left
+        assert await start_node(tmp_path, ports) == 75
+        return capsys.readouterr().err
+
+    with socket.create_server(("127.0.0.1", ports["http"])):
+        await start(math.inf)
+        for changes in range(CHANGES_OF_A_START_MAX):
+            if is_first_start:
+                shutil.rmtree(tmp_path / "data")
+            if "cannot listen for HTTP" in (error := await start(changes)):
+                break
+            assert os.strerror(number) in error
+            assert "cannot listen for HTTP" in await start(math.inf)
+    assert 0 < changes < CHANGES_OF_A_START_MAX - 1
 
 
 async def test_unusable_data_directory_exits_with_permanent_code_2(tmp_path, ports):

@@ -56,7 +56,7 @@ def serve(
       0   stopped by a signal
       1   stopped by a fatal error, such as a failing disk
       2   could not start because of its configuration or data directory
-      75  a later start may succeed: its address or disk is unavailable, or a certificate is not yet valid
+      75  a later start may succeed: its address is unavailable, its disk is unavailable or full, or a certificate is not yet valid
     """
     unblock_standard_error()  # already for an error in the configuration
     if supervised_by is not None:

@@ -387,7 +387,6 @@ class JournalFiles:
         self._vote_file = VoteFile.open(self._files, self._directory_id)
         self.vote = self._vote_file.term, self._vote_file.voted_for
         if self._commit_finished_copy(names, numbers):
-            names = self._files.list_files()
             numbers.append(self._vote_file.last_segment + 1)
         count = self._count_superseded_segments(numbers)
         superseded, numbers = numbers[:count], numbers[count:]
@@ -400,8 +399,9 @@ class JournalFiles:
         log = self._replay(numbers) if numbers else []
         if not numbers:
             self._begin_segment()
-        # Validation is complete, so files may be changed from here on.
-        for name in names:
+        # Validation is complete, so files may be changed from here on. List them again, because the creation of the vote file or
+        # of the first segment has used up the temporary file that a failed first start may have left.
+        for name in self._files.list_files():
             if name.endswith(TEMPORARY_SUFFIX) and name.startswith(
                 (segments.NAME_PREFIX, VOTE_FILE)
             ):
