@@ -34,7 +34,7 @@ class Nodes(LocalCluster):
 
     async def start_relay(self, processes: Processes) -> None:
         """Start a delaying relay in front of each node's Raft port."""
-        ports = [_parse_port(self._raft[name]) for name in self.names]
+        ports = [parse_port(self._raft[name]) for name in self.names]
         listening = await processes.start_relay(ports, self.directory)
         self._relayed = dict(zip(self.names, listening, strict=True))
 
@@ -60,6 +60,8 @@ class Server:
         backup: A backup to restore before the start.
         environment: Additional variables for the nodes, such as the `PYTHONPATH` of another checkout.
         snapshot_entries: The number of log entries between snapshots, or None for the default.
+        has_operator: Whether a restricted cluster also accepts `operator_token`, which has the right `admin`.
+        limits: The limits that differ from their defaults.
     """
 
     restricted: bool = False
@@ -68,6 +70,8 @@ class Server:
     backup: Path | None = None
     environment: Mapping[str, str] = field(default_factory=dict)
     snapshot_entries: int | None = None
+    has_operator: bool = False
+    limits: Mapping[str, int] = field(default_factory=dict)
 
     title = "Holdfast"
 
@@ -75,6 +79,7 @@ class Server:
         self._relay = Processes()
         self._nodes: Nodes | None = None
         self._token = secrets.token_urlsafe(32) if self.restricted else None
+        self.operator_token = secrets.token_urlsafe(32)
         self._ca: str | None = None
 
     def missing(self) -> str | None:
@@ -105,16 +110,24 @@ class Server:
             settings["incarnation"] = 1
         if self.snapshot_entries is not None:
             settings["snapshots"] = {"after_entries": self.snapshot_entries}
+        if self.limits:
+            settings["limits"] = dict(self.limits)
         if self._token is not None:
             identity = {
                 "name": "payments",
-                "bearer_sha256": [hashlib.sha256(self._token.encode()).hexdigest()],
+                "bearer_sha256": [_hash_token(self._token)],
                 "may": [{"rights": ["acquire", "read"], "prefixes": ["customers/", "payments/"]}],
             }
-            settings["access"] = {"identities": [identity]}
+            operator = {
+                "name": "operator",
+                "bearer_sha256": [_hash_token(self.operator_token)],
+                "may": [{"rights": ["admin"]}],
+            }
+            identities = [identity, operator] if self.has_operator else [identity]
+            settings["access"] = {"identities": identities}
             settings["quotas"] = [{"prefix": "payments/", "holds": 10_000, "waiters": 10_000}]
         if self.tls:
-            self._ca = _issue_certificates(directory)
+            self._ca = issue_certificates(directory)
             files = {"certificate": "{node}.pem", "key": "{node}.key"}
             settings |= {"http_tls": files, "raft_tls": {**files, "ca": self._ca}}
         return settings
@@ -131,7 +144,7 @@ class Server:
             "endpoints": self.nodes.endpoints.split(","),
             "token": self._token,
             "ca": self._ca,
-            "redis_ports": [_parse_port(each) for each in self.nodes.redis.values()],
+            "redis_ports": [parse_port(each) for each in self.nodes.redis.values()],
         }
 
     @property
@@ -151,11 +164,21 @@ class Server:
         await self._relay.stop()
 
 
-def _parse_port(address: str) -> int:
+def select_checkout(checkout: Path) -> dict[str, str]:
+    """Return the environment in which a Python process imports the client and the node of a checkout."""
+    root = checkout.resolve()
+    return {"PYTHONPATH": f"{root}/client:{root}/coordinator"}
+
+
+def parse_port(address: str) -> int:
     return int(address.rpartition(":")[2])
 
 
-def _issue_certificates(directory: Path) -> str:
+def _hash_token(token: str) -> str:
+    return hashlib.sha256(token.encode()).hexdigest()
+
+
+def issue_certificates(directory: Path) -> str:
     """Write a certificate and key for each node, and return the path of their authority's certificate."""
     import trustme
 
