@@ -10,9 +10,11 @@ import socket
 from typing import TYPE_CHECKING
 
 import pytest
+import structlog.testing
 
 from holdfast_coordinator import server
 from holdfast_coordinator.config import INSECURE, load
+from holdfast_coordinator.config.listening import is_address_absent
 from holdfast_coordinator.http import HttpListenError
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.process.service_manager import SystemdNotifier
@@ -37,8 +39,10 @@ def ports() -> dict[str, int]:
     return dict(zip(LISTENERS, find_free_ports(3), strict=True))
 
 
-async def start_node(directory: Path, ports: dict[str, int], listen: str = "") -> int:
-    addresses = ", ".join(f"{name}: '127.0.0.1:{port}'" for name, port in ports.items())
+async def start_node(
+    directory: Path, ports: dict[str, int], listen: str = "", host: str = "127.0.0.1"
+) -> int:
+    addresses = ", ".join(f"{name}: '{host}:{port}'" for name, port in ports.items())
     path = directory / "cluster.yml"
     nodes = f"nodes:\n  - {{name: n1, {addresses}}}\n"
     path.write_text(f"cluster: c\ndata_dir: data\ninsecure: {INSECURE}\n{nodes}")
@@ -64,6 +68,25 @@ async def test_address_of_another_machine_is_not_blamed_on_a_program(
     assert "192.0.2.1:7601" in error
     assert "HOLDFAST_LISTEN=0.0.0.0" in error
     assert "stop the program" not in error
+
+
+async def test_node_that_lacks_its_ipv6_address_advises_the_ipv6_wildcard(tmp_path, ports, capsys):
+    listen = "raft=192.0.2.1:7701"  # a failure that needs no IPv6 on this machine
+    assert await start_node(tmp_path, ports, listen, host="[2001:db8::1]") == 75
+    assert "HOLDFAST_LISTEN=:: in" in capsys.readouterr().err
+
+
+async def test_node_logs_a_wildcard_of_the_wrong_family(tmp_path, ports):
+    (tmp_path / "data").touch()  # ends the start before any port is opened
+    with structlog.testing.capture_logs() as lines:
+        await start_node(tmp_path, ports, "::")
+    (line,) = [each for each in lines if each["event"] == "wrong_address_family"]
+    assert "Listen on 0.0.0.0 instead" in line["reason"]
+
+
+def test_failed_read_of_the_record_store_is_not_taken_for_an_absent_address():
+    assert not is_address_absent(OSError("records cannot be read: Permission denied"))
+    assert is_address_absent(OSError("could not bind on any address out of [('192.0.2.1', 1)]"))
 
 
 @pytest.mark.parametrize(

@@ -48,6 +48,11 @@ listens on them. Behind NAT, a floating address or `docker run -p`, its machine 
 | `http=0.0.0.0:7601,raft=0.0.0.0:7701` | these addresses, for a NAT that also changes the ports. `redis=` names the Redis port |
 | `0.0.0.0,raft=10.0.0.5:7701` | the named address for Raft, and the first host for the other ports |
 
+A wildcard serves only its own IP family. If the announced address has only the other family, the node and `install.sh` warn.
+`holdfast config check` looks up no names, and warns only if the value suits none of the nodes. With a name that has both families,
+callers must reach the node over the wildcard's. If a proxy translates between the families, name the address or host to which it
+forwards, which gets no warning.
+
 Only that node knows the value, so `cluster.yml` stays the same everywhere.
 Certificates name the announced host. A node needs [protection](../operations/security.md) unless both its announced and its
 listening addresses are loopback.

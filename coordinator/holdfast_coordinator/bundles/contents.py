@@ -34,7 +34,8 @@ WORKERS_FOLDER: Final = "/etc/holdfast/workers"
 
 SERVICE_ENVIRONMENT: Final = (
     b"# The variables of this machine's node, such as HOLDFAST_LOG_FORMAT. Later bundles keep them.\n"
-    b"# Behind NAT or a floating address, the node must listen on another address than it has in cluster.yml:\n"
+    b"# Behind NAT or a floating address, the node must listen on another address than it has in cluster.yml.\n"
+    b"# 0.0.0.0 serves only IPv4, and :: only IPv6.\n"
     b"#HOLDFAST_LISTEN=0.0.0.0\n"
 )
 _SYSTEMD_FILES: Final = (

@@ -25,10 +25,15 @@ class LocalNode:
     log: Path
     redis: str | None = None
     has_console: bool = True
+    listen_advice: str = ""
+    """The remedy if this machine lacks one of the node's addresses."""
 
 
 def list_local_nodes(config: ClusterConfig) -> tuple[LocalNode, ...]:
     """Describe every configured node for running on this machine."""
+    # Imported here, so that `--help` works without the server's dependencies.
+    from holdfast_coordinator.config.listening import advise_listening
+
     scheme = "http" if config.http_tls is None else "https"
     return tuple(
         LocalNode(
@@ -40,6 +45,7 @@ def list_local_nodes(config: ClusterConfig) -> tuple[LocalNode, ...]:
             log=node.data_dir.with_name(f"{node.name}.log"),
             redis=None if node.redis is None else str(node.redis),
             has_console=config.console,
+            listen_advice=advise_listening(config.node(node.name)),
         )
         for node in map(config.listen.apply_to, config.nodes)
     )

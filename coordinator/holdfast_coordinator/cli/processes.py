@@ -139,15 +139,15 @@ def find_port_conflict(nodes: Iterable[LocalNode]) -> str | None:
     """
     for node in nodes:
         for what, host, port in node.listens:
-            reason = _probe_listen_error(host, port)
+            reason = _probe_listen_error(host, port, node.listen_advice)
             if reason is not None:
                 return f"node {node.name} cannot listen on {host}:{port} ({what}): {reason}"
     return None
 
 
-def _probe_listen_error(host: str, port: int) -> str | None:
+def _probe_listen_error(host: str, port: int, advice: str) -> str | None:
     # Imported here, so that `--help` works without the server's dependencies.
-    from holdfast_coordinator.config.listening import explain_listen_error
+    from holdfast_coordinator.config.listening import explain_listen_error, is_address_absent
 
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(
@@ -161,7 +161,8 @@ def _probe_listen_error(host: str, port: int) -> str | None:
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             return "the port is in use (is this cluster, or another one, running already?)"
-        return explain_listen_error(error)
+        reason = explain_listen_error(error)
+        return f"{reason}. {advice}" if is_address_absent(error) else reason
     return None
 
 

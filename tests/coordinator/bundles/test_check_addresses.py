@@ -2,17 +2,35 @@
 
 from __future__ import annotations
 
+import errno
+import os
+import re
+import shlex
 import socket
+import subprocess
+import textwrap
+from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 
 from holdfast_coordinator.bundles.files.installer import check_addresses
-from holdfast_coordinator.config import INSECURE
+from holdfast_coordinator.config import INSECURE, Address, NodeConfig
+from holdfast_coordinator.config.listening import advise_listening, find_family_mismatch
+from holdfast_coordinator.config.types import ListenSetting
 from holdfast_coordinator.local_cluster import find_free_ports
+from kit.names import fake_names
 
 HERE = "127.0.0.1"
 ELSEWHERE = "192.0.2.1"
 WILDCARD = "0.0.0.0"  # noqa: S104 - bound for a moment, without listening
+ELSEWHERE_6 = "2001:db8::1"
+NAMES = {
+    "six.example": [ELSEWHERE_6],
+    "both.example": [ELSEWHERE_6, ELSEWHERE],
+    "own.example": ["127.0.1.1"],
+}
+HOSTS = (ELSEWHERE, ELSEWHERE_6, "::1", "unknown.example", *NAMES)
 
 
 @pytest.fixture
@@ -133,3 +151,107 @@ def test_node_behind_nat_gets_no_release_that_ignores_its_setting(write_files, m
     behind_nat, direct = write_files(ELSEWHERE), write_files(HERE, folder="direct")
     assert "ignores HOLDFAST_LISTEN" in find_refusal(behind_nat, behind_nat)
     assert find_refusal(direct, direct) is None
+
+
+def test_name_is_refused_if_one_of_its_addresses_is_absent(write_files, monkeypatch, capsys):
+    fake_names(monkeypatch, {"a.example": [HERE, ELSEWHERE]})
+    files = write_files("a.example")
+    assert f"not an address of this machine ({ELSEWHERE}: " in find_refusal(files)
+    assert find_refusal(files, files) is None
+    assert "warning: n1 cannot start until" in capsys.readouterr().err
+
+
+def test_name_is_accepted_if_the_system_lacks_the_family_of_one_address(write_files, monkeypatch):
+    class OnlyIpv4(socket.socket):
+        def __init__(self, family, *arguments):
+            if family == socket.AF_INET6:
+                raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+            super().__init__(family, *arguments)
+
+    fake_names(monkeypatch, {"both.example": [ELSEWHERE_6, HERE], "six.example": [ELSEWHERE_6]})
+    monkeypatch.setattr(socket, "socket", OnlyIpv4)
+    assert find_refusal(write_files("both.example")) is None
+    assert "not an address" in find_refusal(write_files("six.example", folder="six"))
+
+
+def test_port_that_the_service_may_not_bind_refuses_a_new_node(write_files, monkeypatch):
+    class Unprivileged(socket.socket):
+        def bind(self, address):
+            if address[1]:
+                raise OSError(errno.EACCES, os.strerror(errno.EACCES))
+
+    files = write_files(HERE)
+    monkeypatch.setattr(socket, "socket", Unprivileged)
+    assert "choose a port above 1023" in find_refusal(files)
+
+
+@pytest.mark.parametrize("raft_host", HOSTS)
+@pytest.mark.parametrize("http_host", HOSTS)
+def test_installer_advises_and_warns_as_the_node_does(http_host, raft_host, monkeypatch, capsys):
+    """The installer also runs with older releases, so it has its own copy of these rules."""
+    fake_names(monkeypatch, NAMES)
+    resolved = {name: [*map(ip_address, known)] for name, known in NAMES.items()}
+    node = NodeConfig("n1", Address(http_host, 1), Address(raft_host, 2), Path())
+    words = shlex.split(check_addresses.format_shared_setting(node.addresses))
+    assert f" {words[words.index('echo') + 1]} " in advise_listening(node, resolved)
+    for host in (WILDCARD, "::", HERE):
+        listening = ListenSetting(host).apply_to(node)
+        check_addresses.warn_of_wrong_family("n1", listening.addresses, node.addresses)
+        assert bool(capsys.readouterr().err) == bool(
+            find_family_mismatch(node, listening, resolved)
+        )
+
+
+def test_wildcard_of_the_other_family_gets_a_warning_but_no_refusal(
+    write_files, monkeypatch, capsys
+):
+    files = write_files(f"[{ELSEWHERE_6}]")
+    monkeypatch.setenv("HOLDFAST_LISTEN", WILDCARD)
+    assert find_refusal(files) is None
+    assert "write :: in HOLDFAST_LISTEN" in capsys.readouterr().err
+
+
+def test_name_collides_with_a_neighbour_by_its_addresses(write_files, monkeypatch):
+    fake_names(monkeypatch, {"a.example": [HERE]})
+    files = write_files("a.example")
+    (files / "neighbours/n2").write_text(HERE)
+    assert "needs the same port" in find_refusal(files)
+    (files / "neighbours/n2").write_text("::")
+    assert find_refusal(files) is None
+
+
+def read_listen_setting_of_unit(root):
+    """Return the HOLDFAST_LISTEN that systemd gives n1: the last of its files wins, and any file wins over `Environment=`."""
+    drop_ins = sorted(root.glob("etc/systemd/system/holdfast@n1.service.d/*.conf"))
+    unit = Path(check_addresses.__file__).parents[1] / "holdfast@.service"
+    text = "".join(each.read_text() for each in (unit, *drop_ins))
+    lines = re.findall(r"(?m)^Environment=(.*)$", text)
+    for file in re.findall(r"(?m)^EnvironmentFile=-?(.*)$", text):
+        lines += (root / file.removeprefix(str(root)).lstrip("/")).read_text().splitlines()
+    return dict(line.split("=", 1) for line in lines)["HOLDFAST_LISTEN"]
+
+
+@pytest.mark.parametrize("shared", ["", WILDCARD])
+def test_advice_for_a_second_node_wins_over_the_shared_file_and_leaves_it_alone(
+    write_files, monkeypatch, tmp_path, shared
+):
+    files = write_files(ELSEWHERE, shares_ports=False)
+    (files / "neighbours/n2").write_text(shared)
+    shared_file = tmp_path / "etc/holdfast/holdfast.env"
+    shared_file.parent.mkdir(parents=True)
+    shared_file.write_text(f"HOLDFAST_LISTEN={shared}\n")
+    monkeypatch.setenv("HOLDFAST_LISTEN", shared)
+
+    commands = find_refusal(files).partition("\n")[2].replace("/etc/", f"{tmp_path}/etc/")
+    subprocess.run(["/bin/sh", "-ec", commands.replace("systemctl", "true")], check=True)  # noqa: S603 - ours
+
+    monkeypatch.setenv("HOLDFAST_LISTEN", read_listen_setting_of_unit(tmp_path))
+    assert find_refusal(files) is None
+    assert shared_file.read_text() == f"HOLDFAST_LISTEN={shared}\n"
+
+
+def test_manual_has_the_commands_that_the_installer_advises():
+    page = (Path(__file__).parents[3] / "docs/operations/deployment.md").read_text()
+    announced = {"http": Address(ELSEWHERE, 7602), "raft": Address(ELSEWHERE, 7702)}
+    assert textwrap.dedent(check_addresses.format_shared_setting(announced)) in page
+    assert textwrap.dedent(check_addresses.format_own_setting("n2", announced)) in page

@@ -1,17 +1,22 @@
-"""Tests of `HOLDFAST_LISTEN`: its syntax, and the protection that a listening address needs."""
+"""Tests of `HOLDFAST_LISTEN`: its syntax, its IP family, and the protection that a listening address needs."""
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+from pathlib import Path
 
 import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_coordinator.config import INSECURE, ConfigError, load
-from holdfast_coordinator.config.listening import read_listen_setting
+from holdfast_coordinator.config import INSECURE, Address, ConfigError, NodeConfig, load
+from holdfast_coordinator.config.listening import advise_listening, read_listen_setting
+from holdfast_coordinator.config.types import ListenSetting
+from holdfast_coordinator.process import reachability
 from kit.command import run
+from kit.names import fake_names
 
 SECRET = {"secret": "correct-horse-battery-staple"}
 ACCESS = {"access": {"identities": [{"name": "a", "bearer_sha256": ["0" * 64]}]}}
@@ -137,3 +142,85 @@ def test_config_check_shows_both_addresses(write, monkeypatch):
         "  n1: http 127.0.0.1:7601, raft 127.0.0.1:7701, redis 127.0.0.1:7801",
         "    on this machine, it would listen on http 127.0.0.2:7601, raft 127.0.0.2:7701, redis 127.0.0.2:7801",
     ]
+
+
+NAMES = {
+    "four.example": ["192.0.2.1"],
+    "six.example": ["2001:db8::1"],
+    "both.example": ["2001:db8::1", "192.0.2.1"],
+    "own.example": ["127.0.1.1"],
+}
+ANY_4, ANY_6 = "0.0.0.0", "::"  # noqa: S104 - only parsed
+
+
+@pytest.mark.parametrize(
+    ("http", "raft", "value"),
+    [
+        ("192.0.2.1", "four.example", ANY_4),
+        ("2001:db8::1", "six.example", ANY_6),
+        ("both.example", "both.example", ANY_4),
+        ("192.0.2.1", "2001:db8::1", "0.0.0.0,raft=[::]:2"),
+        ("six.example", "four.example", "::,raft=0.0.0.0:2"),
+    ],
+)
+async def test_advised_value_serves_the_family_of_each_port(http, raft, value, monkeypatch):
+    fake_names(monkeypatch, NAMES)
+    node = NodeConfig("n1", Address(http, 1), Address(raft, 2), Path())
+    advice = advise_listening(node, await reachability.resolve_names(node))
+    assert advice.endswith(f" HOLDFAST_LISTEN={value} in its environment")
+    listening = read_listen_setting(Path(), {"HOLDFAST_LISTEN": value}).apply_to(node)
+    assert await reachability.explain_wrong_family(node, listening) is None
+
+
+def test_advice_for_an_unresolved_name_has_both_wildcards():
+    node = NodeConfig("n1", Address("a.example", 1), Address("a.example", 2), Path())
+    assert "=0.0.0.0 in its environment (:: for a name" in advise_listening(node)
+
+
+@pytest.mark.parametrize(
+    ("announced", "wrong"),
+    [
+        ("192.0.2.1", [ANY_6]),
+        ("2001:db8::1", [ANY_4]),
+        ("four.example", [ANY_6]),
+        ("six.example", [ANY_4]),
+        ("both.example", []),
+        ("own.example", []),
+        ("unknown.example", []),
+        (ANY_4, []),
+    ],
+)
+async def test_only_a_wildcard_that_lacks_the_announced_family_is_reported(
+    announced, wrong, monkeypatch
+):
+    fake_names(monkeypatch, NAMES)
+    node = NodeConfig("n1", Address(announced, 1), Address(announced, 2), Path())
+    reported = [
+        host
+        for host in (None, ANY_4, ANY_6, "172.17.0.2", "fd00::5", "four.example")
+        if await reachability.explain_wrong_family(node, ListenSetting(host).apply_to(node))
+    ]
+    assert reported == wrong
+
+
+async def test_silent_name_server_does_not_keep_a_node_on_a_wildcard_from_starting(monkeypatch):
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "getaddrinfo", lambda *_, **__: loop.create_future())
+    monkeypatch.setattr(reachability, "LOOKUP_SECONDS_MAX", 0)
+    node = NodeConfig("n1", Address("a.example", 1), Address("a.example", 2), Path())
+    assert (
+        await reachability.explain_wrong_family(node, ListenSetting(ANY_6).apply_to(node)) is None
+    )
+
+
+@pytest.mark.parametrize(("other", "is_warned"), [("[2001:db8::2]", True), ("192.0.2.2", False)])
+def test_config_check_reports_the_wrong_family_unless_it_suits_some_node(
+    write, monkeypatch, other, is_warned
+):
+    nodes = [
+        {"name": name, "http": f"{host}:7601", "raft": f"{host}:7701"}
+        for name, host in (("n1", "[2001:db8::1]"), ("n2", other))
+    ]
+    monkeypatch.setenv("HOLDFAST_LISTEN", ANY_4)
+    result = run("config", "check", write("unused", nodes=nodes, insecure=INSECURE))
+    assert (result.exit_code, "Listen on :: instead" in result.stderr) == (0, is_warned)

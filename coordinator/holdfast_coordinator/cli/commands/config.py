@@ -23,7 +23,7 @@ from holdfast_coordinator.cli.config_loading import (
 )
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.config import NodeConfig
+    from holdfast_coordinator.config import ClusterConfig, NodeConfig
 
 
 @click.group(short_help="Create or validate a cluster configuration.")
@@ -89,6 +89,7 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
     loaded = load_config(path)
     placeholder_check.refuse_for_new_cluster(loaded)
     warnings = [*loaded.list_warnings(), *loaded.check_local_certificates()]
+    warnings += _list_family_mismatches(loaded)
     nodes = loaded.nodes
     print_warnings(warnings)
     if as_json:
@@ -104,6 +105,14 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
         click.echo(f"  {node.name}: {_format_addresses(node)}")
         if (listening := loaded.listening_node(node.name)) != node:
             click.echo(f"    on this machine, it would listen on {_format_addresses(listening)}")
+
+
+def _list_family_mismatches(loaded: ClusterConfig) -> list[str]:
+    """Return warnings if this machine's `HOLDFAST_LISTEN` has the wrong IP family, whichever of the nodes runs here."""
+    from holdfast_coordinator.config.listening import find_family_mismatch
+
+    found = [find_family_mismatch(node, loaded.listen.apply_to(node)) for node in loaded.nodes]
+    return list(filter(None, found)) if all(found) else []
 
 
 def _format_addresses(node: NodeConfig) -> str:

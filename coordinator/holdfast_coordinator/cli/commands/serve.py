@@ -48,8 +48,8 @@ def serve(
 
     SIGHUP reloads access, the secrets, rate limits and addresses.
 
-    The node listens on its addresses in the configuration. Behind NAT, set HOLDFAST_LISTEN to another host, such as 0.0.0.0,
-    or to an address for each port, such as http=0.0.0.0:7601,raft=0.0.0.0:7701.
+    The node listens on its addresses in the configuration. Behind NAT, set HOLDFAST_LISTEN to another host, such as 0.0.0.0
+    for IPv4 or :: for IPv6, or to an address for each port, such as http=0.0.0.0:7601,raft=0.0.0.0:7701.
 
     \b
     Exit codes:
