@@ -26,6 +26,15 @@ _TEXTS_BY_KIND: Final = {
         "a wildcard or a variable is compared literally, so a right or a quota misses the intended keys",
         "write the plain beginning of the keys, such as payments/, then run: holdfast reload",
     ),
+    "insecure": (
+        "the nodes may serve other machines without a cluster secret or access rules",
+        "unless everybody who can reach the nodes may do everything, set a secret and access, and remove insecure "
+        "(docs/operations/security.md)",
+    ),
+    "plaintext_tokens": (
+        "bearer tokens and lock keys are sent unencrypted to the HTTP or Redis port",
+        "set http_tls, which encrypts both ports, unless a proxy or the network encrypts (docs/operations/security.md)",
+    ),
     "plaintext_raft": (
         "the nodes replicate over the network without TLS",
         "set raft_tls unless the network encrypts; all nodes must stop for that (docs/operations/security.md)",

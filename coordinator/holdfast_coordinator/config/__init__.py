@@ -153,12 +153,6 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
             path, nodes, listen, secret=secret is not None, access=access_rules is not None
         )
     warnings += config_nodes.topology_warnings(nodes)
-    warnings += exposure.security_warnings(
-        announced_and_listening,
-        insecure=insecure,
-        tls=raw.http_tls is not None,
-        access=access_rules is not None,
-    )
     # Public on purpose: this secret only keeps two clusters on one machine from connecting to each other.
     well_known = Secret(f"holdfast loopback {raw.cluster}".encode())
     config = ClusterConfig(
@@ -210,6 +204,12 @@ def _find_concerns(
     lines = setting_paths.find_setting_lines(text, [each.setting for each in found])
     return (
         *(dataclasses.replace(each, line=line) for each, line in zip(found, lines, strict=True)),
+        *exposure.find_exposures(
+            nodes,
+            insecure=raw.insecure is not None,
+            tls=raw.http_tls is not None,
+            access=raw.access is not None,
+        ),
         *concerns.find_plaintext_raft(nodes, has_tls=raw.raft_tls is not None),
     )
 

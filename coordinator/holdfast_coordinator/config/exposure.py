@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.config.listening import SETTING_NAME
 from holdfast_coordinator.config.secrets import ENV_SECRET, ENV_SECRET_FILE
-from holdfast_coordinator.config.types import ConfigError
+from holdfast_coordinator.config.types import Concern, ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -63,17 +63,24 @@ def _list_addresses(
             yield SETTING_NAME, kind, address
 
 
-def security_warnings(
+def find_exposures(
     nodes: Sequence[NodeConfig], *, insecure: bool, tls: bool, access: bool
-) -> list[str]:
-    """Return warnings about insecure mode and about credentials sent without TLS."""
-    reachable = not all(node.http.is_loopback for node in nodes)
-    found = []
+) -> Iterator[Concern]:
+    """Yield a warning if `insecure` is set, and one if clients on other machines send their tokens without TLS.
+
+    The Redis port takes the same tokens as the HTTP port, and `http_tls` encrypts both.
+    """
     if insecure:
-        found.append(f"insecure is set: {INSECURE}")
-    if reachable and access and not tls:
-        found.append(
-            "bearer tokens and lock keys are sent unencrypted: set http_tls, unless a proxy or the network encrypts "
-            "them"
+        yield Concern("insecure", "$.insecure", f"is set: {INSECURE}")
+    exposed: dict[str, Address] = {}
+    for node in nodes:
+        for port, address in (("HTTP", node.http), ("Redis", node.redis)):
+            if address is not None and not address.is_loopback:
+                exposed.setdefault(port, address)
+    if exposed and access and not tls:
+        ports = " and ".join(f"the {port} port {address}" for port, address in exposed.items())
+        detail = (
+            f"is not set, so bearer tokens and lock keys are sent unencrypted to {ports}; set it, unless a proxy or "
+            "the network encrypts them"
         )
-    return found
+        yield Concern("plaintext_tokens", "$.http_tls", detail)

@@ -87,7 +87,14 @@ class Concern:
     A node's status report includes only `kind` and `setting`, because `detail` may reveal a key prefix.
     """
 
-    kind: Literal["placeholder_secret", "placeholder_token", "literal_pattern", "plaintext_raft"]
+    kind: Literal[
+        "placeholder_secret",
+        "placeholder_token",
+        "literal_pattern",
+        "insecure",
+        "plaintext_tokens",
+        "plaintext_raft",
+    ]
     setting: str
     """The path of the setting, or the environment variable."""
     detail: str
