@@ -99,6 +99,18 @@ FOUNDER: Final = "holdfast found"
 Unlike a period that a person starts, it does not mean that anyone has accepted the loss of an earlier cluster's records.
 """
 
+NEW_CLUSTER_ADVICE: Final = (
+    "if no other store has ever served your keys, end the period now; otherwise end it once no message that the other "
+    "store has handled can return: holdfast verification end --reason TEXT --operator NAME"
+)
+"""When to end the period that `FOUNDER` has started. The text is only shown, and never stored."""
+
+NEW_CLUSTER_HINT: Final = (
+    "`holdfast verification` says which. If it is new, and no other store has ever served your keys, end the period: "
+    "holdfast verification end --reason TEXT --operator NAME"
+)
+"""The end of a worker's warning about a verification period. A grant does not say why the period has begun."""
+
 PRECAUTION_PERIOD: Final = INTEGER_MAX
 """The id of a verification period that a SQL store starts although a loss is unlikely. No attempt warns of such a period."""
 

@@ -20,6 +20,7 @@ from holdfast.payments.outcomes import Outcome
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator, signature_of
 from holdfast.runtime.logs import log
+from holdfast.wire import NEW_CLUSTER_HINT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -118,10 +119,11 @@ class PaymentFunction(OnceFunction):
         if period not in self._warned_periods:
             self._warned_periods.append(period)
             log.warning(
-                "%s has find=None, and the store may have lost records, so it may charge %r and other finished keys again; "
-                "see `holdfast verification`",
+                "%s has find=None during a verification period, so it may charge %r and other finished keys again. "
+                "The store is a new cluster, or may have lost records: %s",
                 self.name,
                 key,
+                NEW_CLUSTER_HINT,
             )
 
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:

@@ -257,7 +257,8 @@ export class Definition {
     if (this.#warnedPeriod === period) return;
     this.#warnedPeriod = period;
     warn(
-      `'${key}' runs without a lookup, although the cluster may have lost records, so finished work may happen again; ${remedy}`,
+      `'${key}' runs without a lookup during a verification period, so finished work may happen again; ${remedy}. ` +
+        "The cluster is new, or may have lost records: `holdfast verification` says which. If it is new, and no other store has ever served your keys, end the period: holdfast verification end --reason TEXT --operator NAME",
     );
   }
 }

@@ -37,6 +37,13 @@ def test_periods_are_started_shortened_and_ended_by_prefix():
     assert read_days("show") == {}
 
 
+def test_advice_for_a_new_cluster_gives_way_to_that_for_a_loss():
+    new = holdfast.VerificationPeriod("", 0, DAY, "operator", operator="holdfast found")
+    lost = holdfast.VerificationPeriod("pay/", 0, DAY, "import", operator="olga")
+    assert "end the period now" in periods.advise_on_periods([new])
+    assert periods.advise_on_periods([new, lost]) == periods.EFFECT
+
+
 @pytest.mark.parametrize("duration", ["0", "-1", "nan", "367d", "2h ago", "soon", ""])
 def test_invalid_duration_is_a_usage_error(duration, tmp_path):
     result = run("verification", "start", "--duration", duration, *WHY)

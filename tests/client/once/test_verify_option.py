@@ -72,6 +72,7 @@ def test_celery_task_looks_up_as_verify_says(verify, results, caplog):
             hf.start_verification(**PERIOD)
             assert [before, *(task.apply((each,)).get() for each in ("old-2", "new"))] == results
     assert caplog.text.count("without a lookup") == (verify is False)
+    assert caplog.text.count("The store is a new cluster, or") == (verify is False)
 
 
 def test_span_tells_a_verified_result_from_an_executed_one(holdfast_cluster, spans):

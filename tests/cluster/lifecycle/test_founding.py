@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 import holdfast
 from holdfast.cli.app import command
+from kit.command import holdfast_command
 from kit.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
@@ -90,6 +91,14 @@ async def test_founding_happens_once_and_a_restart_does_not_renew_its_period(new
         assert (again.exit_code, "already belongs" in again.stderr) == (1, True)
         async with holdfast.connect(cluster.endpoints) as hf:
             assert [each.operator for each in await hf.verification_periods()] == ["holdfast found"]
+            for name in ("doctor", "verification"):
+                _, output = await holdfast_command(name, "--endpoints", cluster.url("n1"))
+                shown = " ".join(output.split())
+                assert "the cluster is new" in shown
+                assert "end the period now" in shown
+                assert "is missing" not in shown
+            await until(lambda: "the cluster is new" in cluster.log("n1"))
+            assert "may be missing" not in cluster.log("n1")
             await hf.end_verification(reason="the first cluster", operator="Ada")
             await cluster.kill("n1")
             await cluster.start("n1")

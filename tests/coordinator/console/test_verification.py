@@ -58,3 +58,23 @@ async def test_console_works_with_a_node_that_lists_no_periods(cluster, page, st
     )
     await page.goto(f"{cluster.url('n1')}/ui/#/cluster")
     await expect(page.get_by_role("heading", name="Nodes")).to_be_visible()
+
+
+async def test_console_calls_a_founded_cluster_new_unless_another_period_runs(cluster, page):
+    url = cluster.url("n1")
+
+    async def change_period(**body):
+        async with aiohttp.ClientSession(raise_for_status=True) as http:
+            await http.post(f"{url}/v1/verification", json=body)
+
+    banner = page.locator(".notice", has_text="Verification period")
+    try:
+        await change_period(action="start", reason="new", operator="holdfast found")
+        await page.goto(f"{url}/ui/")
+        await expect(banner).to_contain_text("this cluster is new")
+        await expect(banner).to_contain_text("end the period now")
+        await change_period(action="start", prefix="pay/", **SAID)
+        await page.reload()
+        await expect(banner).to_contain_text("records may be missing")
+    finally:
+        await change_period(action="end", **SAID)

@@ -18,7 +18,6 @@ from holdfast.cli.layout import print_advice, print_wrapped
 from holdfast.cli.options import json_option, operator_option, prefix_option, reason_option
 from holdfast.cli.output import print_json, print_line, print_notice, print_warning
 from holdfast.cli.records import periods
-from holdfast.wire import CLUSTER_REPLACED_DETAIL
 
 _DURATION = DurationType(1, int(wire.VERIFICATION_MS_MAX / wire.MS_PER_SECOND))
 
@@ -33,7 +32,8 @@ def verification() -> None:
     """Show or change the periods in which records of `once` may be missing.
 
     During a period, a function with verify=True calls `recover` before each first attempt. A store starts one by itself after a
-    restore, an import or another loss that it can detect. For a key below several prefixes, the longest decides.
+    restore, an import or another loss that it can detect, and a new cluster begins with one. For a key below several
+    prefixes, the longest decides.
 
     \b
       holdfast verification
@@ -168,9 +168,7 @@ def _print_periods(found: list[holdfast.VerificationPeriod], prefix: str, as_jso
         return
     for period in selected:
         print_wrapped(periods.format_period(period), whole=[period.prefix])
-    if any(each.remaining and each.cause == "replaced" for each in selected):
-        print_advice(CLUSTER_REPLACED_DETAIL)
-    elif any(each.remaining for each in selected):
-        print_advice(periods.EFFECT)
+    if advice := periods.advise_on_periods(selected):
+        print_advice(advice)
     elif not selected:
         print_line(periods.NONE_RUNNING + (f" for {periods.format_keys(prefix)}" if prefix else ""))

@@ -10,7 +10,7 @@ from typing import Any, Final
 import holdfast
 from holdfast.health.finding import Finding
 from holdfast.runtime.durations import format_duration
-from holdfast.wire import CLUSTER_REPLACED_DETAIL, Code
+from holdfast.wire import CLUSTER_REPLACED_DETAIL, FOUNDER, NEW_CLUSTER_ADVICE, Code
 
 CHECK: Final = "verification"
 NONE_RUNNING: Final = "no verification period is running"
@@ -64,11 +64,24 @@ def format_period(period: holdfast.VerificationPeriod) -> str:
     if period.cause == "replaced":
         since = f"a client reported another cluster {format_duration(period.age)} ago"
         return f"{format_keys(period.prefix)}: once and payment are refused, because {since}"
+    left = format_duration(period.remaining * ROUNDING_FACTOR)
+    if period.operator == FOUNDER:
+        new = f"it was founded {format_duration(period.age)} ago, and has no record of earlier work"
+        return f"{format_keys(period.prefix)}: verified for another {left}, because the cluster is new: {new}"
     by = "" if period.operator is None else f" by {period.operator}"
     reason = "" if period.reason is None else f": {period.reason}"
     cause = f"{_CAUSES.get(period.cause, period.cause)}{by} {format_duration(period.age)} ago"
-    left = format_duration(period.remaining * ROUNDING_FACTOR)
     return f"{format_keys(period.prefix)}: verified for another {left}, {cause}{reason}"
+
+
+def advise_on_periods(periods: Sequence[holdfast.VerificationPeriod]) -> str:
+    """Return the advice for the most serious of the running `periods`, or "" if none is running."""
+    running = [each for each in periods if each.remaining]
+    if not running:
+        return ""
+    if any(each.cause == "replaced" for each in running):
+        return CLUSTER_REPLACED_DETAIL
+    return NEW_CLUSTER_ADVICE if all(each.operator == FOUNDER for each in running) else EFFECT
 
 
 def period_to_json(period: holdfast.VerificationPeriod) -> dict[str, Any]:
@@ -101,7 +114,7 @@ async def check_periods(
     findings = [
         Finding(CHECK, "bad", (), format_period(each), CLUSTER_REPLACED_DETAIL)
         if each.remaining and each.cause == "replaced"
-        else Finding(CHECK, "ok", (), format_period(each), EFFECT if each.remaining else "")
+        else Finding(CHECK, "ok", (), format_period(each), advise_on_periods([each]))
         for each in periods
     ]
     return findings or [Finding(CHECK, "ok", (), NONE_RUNNING)], periods

@@ -79,10 +79,8 @@ class _CommandFunction(OnceFunction):
 
     def warn_of_unverified_attempt(self, key: str, period: int) -> None:
         print_warning(
-            f"the store may have lost the record of {key!r} (see `holdfast verification`), so finished work may run again; "
-            "--recover looks first, unless --verify is never. This warning lasts for the verification period. "
-            "If `holdfast found` started it, and no other store has ever served your keys, end it: "
-            "holdfast verification end --reason ... --operator ..."
+            "finished work may run again during a verification period; --recover looks first, unless --verify is never. "
+            f"The store is a new cluster, or may have lost the record of {key!r}: {wire.NEW_CLUSTER_HINT}"
         )
 
 

@@ -6,6 +6,7 @@ import { count, duration } from "./format.js";
 
 const CAUSES = { restore: "after a restore", import: "after an import", operator: "started", replaced: "refused since a client reported another cluster" };
 const LISTED_MAX = 5;
+const FOUNDER = "holdfast found"; // the operator of a new cluster's first period
 
 // An older node lacks the call, and an identity may lack the right to read. Neither has periods to show.
 export async function loadPeriods() {
@@ -23,6 +24,14 @@ export function verificationNotice(periods) {
   const list = ul(periods.slice(0, LISTED_MAX).map((each) => li({ key: each.prefix }, describe(each))), hidden > 0 ? li(`and ${count(hidden)} more`) : null);
   if (periods.some((each) => each.remaining_ms > 0 && each.cause === "replaced")) {
     return notice("bad", p(strong("This cluster lacks the records of an earlier one, and refuses payments.")), list, p(strong("Do: "), "follow the advice of ", code("holdfast doctor"), "."));
+  }
+  if (periods.every((each) => each.remaining_ms === 0 || each.operator === FOUNDER)) {
+    return notice(
+      "wait",
+      p(strong("Verification period: this cluster is new. "), "It has no record of earlier work, so functions with ", code("verify=True"), " ask the provider before a first attempt."),
+      list,
+      p(strong("Do: "), "if no other store has ever served your keys, end the period now with ", code("holdfast verification end"), ". Otherwise end it once no message that the other store has handled can return."),
+    );
   }
   return notice(
     "wait",

@@ -13,7 +13,7 @@ import structlog
 
 from holdfast.table.incarnations import incarnation_of
 from holdfast.table.once.verification import Periods, find_period
-from holdfast.wire import CLUSTER_REPLACED_DETAIL
+from holdfast.wire import CLUSTER_REPLACED_DETAIL, FOUNDER, NEW_CLUSTER_ADVICE
 
 if TYPE_CHECKING:
     from holdfast.table.entities import VerificationPeriod
@@ -26,6 +26,9 @@ POLL_INTERVAL_SECONDS: Final = 0.5
 """The interval between polls of the lock table. A verification period shorter than this may appear only in the audit log."""
 
 _REPLACED_EFFECT: Final = f"once and payment are refused: {CLUSTER_REPLACED_DETAIL}"
+_NEW_CLUSTER_EFFECT: Final = (
+    f"the cluster is new, and has no record of work that was done before it; {NEW_CLUSTER_ADVICE}"
+)
 _PERIOD_EFFECT: Final = (
     "records may be missing: once handlers with verify=True run recover before a first attempt, "
     "and others may repeat finished work; see `holdfast verification`"
@@ -81,8 +84,14 @@ class LossLog:
                     operator=period.operator,
                     age_ms=now_ms - period.started_ms,
                     remaining_ms=period.deadline_ms - now_ms,
-                    effect=_REPLACED_EFFECT if period.cause == "replaced" else _PERIOD_EFFECT,
+                    effect=_describe_effect(period),
                 )
+
+
+def _describe_effect(period: VerificationPeriod) -> str:
+    if period.cause == "replaced":
+        return _REPLACED_EFFECT
+    return _NEW_CLUSTER_EFFECT if period.operator == FOUNDER else _PERIOD_EFFECT
 
 
 def _identify(period: VerificationPeriod | None) -> object:
