@@ -26,6 +26,22 @@ tests:
       - {eval_time: 14m, alertname: HoldfastVersionsDiffer, exp_alerts: []}
       - {eval_time: 14m, alertname: HoldfastLeaderChanges, exp_alerts: []}
 
+  - name: a flapping link alerts of timeouts, and not of refusals
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_raft_connection_timeouts_total{instance="n1", cluster="c", reason="silent peer"}', values: 0+1x20}
+      - {series: 'holdfast_raft_connection_timeouts_total{instance="n2", cluster="c", reason="silent peer"}', values: 0x9 1x10}
+      - {series: 'holdfast_raft_messages_dropped_total{instance="n2", cluster="c", reason="pre-vote against a live leader"}', values: 0+5x20}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: HoldfastPeersRefused, exp_alerts: []}
+      - eval_time: 15m
+        alertname: HoldfastPeersTimeOut
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1, cluster: c}
+            exp_annotations:
+              summary: The Raft connections of n1 keep timing out.
+              runbook: docs/operations/runbook.md#holdfastpeerstimeout
+
   - name: a damaged store alerts until an hour after its repair, and a scrub after a day without one
     interval: 1m
     input_series:

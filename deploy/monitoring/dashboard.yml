@@ -82,7 +82,7 @@ rows:
           - {legend: 'age', expr: 'min(holdfast_backup_age_seconds{$C})'}
       - title: Verification period
         unit: s
-        text: 'While it runs, records may be missing, and only functions with `verify=True` look before they act.'
+        text: 'The cluster is new or may have lost records; `holdfast verification` says which, and when to end the period.'
         queries:
           - {legend: 'remaining', expr: 'max(holdfast_verification_remaining_seconds{$C})'}
       - title: Clients of another cluster
@@ -272,3 +272,13 @@ rows:
         text: 'Another secret, another certificate, or noise.'
         queries:
           - {legend: '{{instance}}: {{reason}}', expr: 'sum by (instance, reason) (rate(holdfast_raft_frames_rejected_total{$C}$I))'}
+      - title: Raft connections timed out
+        unit: ops
+        text: 'The network, or a stalled peer.'
+        queries:
+          - {legend: '{{instance}}: {{reason}}', expr: 'sum by (instance, reason) (rate(holdfast_raft_connection_timeouts_total{$C}$I))'}
+      - title: Raft messages ignored
+        unit: ops
+        text: 'Normal around an election, and after a peer was cut off.'
+        queries:
+          - {legend: '{{instance}}: {{reason}}', expr: 'sum by (instance, reason) (rate(holdfast_raft_messages_dropped_total{$C}$I))'}

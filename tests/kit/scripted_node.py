@@ -19,6 +19,10 @@ class _Engine(ScriptedEngine):
         return {"schema": 1}
 
     @property
+    def dropped_message_counts(self) -> dict[str, int]:
+        return {"ack of an older term": 1}
+
+    @property
     def storage_status(self) -> StorageStatus:
         return StorageStatus(snapshots={"taken": 1})
 

@@ -183,6 +183,8 @@ class Node:
         self._housekeeping: asyncio.TimerHandle | None = None
         self.rejected_messages = 0
         self._leader_changes = 0
+        self._last_led_term: int | None = None
+        """The latest term in which this node has known a leader."""
         self._apply_callbacks: dict[object, Callable[[], None]] = {}
         self.hooks = hooks or NodeHooks()
         self._is_foundable = is_foundable
@@ -409,6 +411,8 @@ class Node:
             has_changed=raft.members_index > 0 or self._members.address_epoch > 0,
             leader_changes=self._leader_changes,
             rejected={**engine.rejection_counts, "application": self.rejected_messages},
+            timed_out=engine.timeout_counts,
+            dropped=engine.dropped_message_counts,
             storage=engine.storage_status,
             is_paused=self._is_paused,
         )
@@ -727,8 +731,9 @@ class Node:
     def on_leader_change(self, leader: str | None, term: int) -> None:
         """Handle a change of leader or term by resending the outstanding operations."""
         if leader != self.leader:
-            self._leader_changes += leader is not None
-            self._log_leader_change(leader, term)
+            self._record_leader_change(leader, term)
+        if leader is not None:
+            self._last_led_term = term
         forwarding = self._forwarding
         forwarding.leader = leader
         if leader is not None and self._submissions.last_sequence == 0:
@@ -827,9 +832,15 @@ class Node:
         table = self._table
         return table.machine.last_sequence(node, boot) if table.is_table_readable else 0
 
-    def _log_leader_change(self, leader: str | None, term: int) -> None:
+    def _record_leader_change(self, leader: str | None, term: int) -> None:
+        """Log that this node has lost or found a leader, and count the leader if it was newly elected."""
         before = self.leader
+        if leader is not None and term == self._last_led_term:
+            # A term has only one leader, so there was no election.
+            log.info("leader_regained", leader=leader, term=term)
+            return
         if leader is not None:
+            self._leader_changes += 1
             log.info("leader_elected", leader=leader, term=term, before=before)
             return
         reason = "the leader does not respond, or another node has started an election"

@@ -119,8 +119,9 @@ class NodeStatus:
 class ClusterStatus:
     """One node's current view of the cluster, built without contacting its peers.
 
-    `leader_changes` counts the leaders seen, and `rejected` the rejected peer frames by reason. Both start at 0 with
-    the process and, like `storage`, are only for metrics.
+    `leader_changes` counts the newly elected leaders seen. `rejected` counts the rejected peer frames, `timed_out` the peer
+    connections that timed out, and `dropped` the ignored Raft messages, each by reason. All start at 0 with the process and,
+    like `storage`, are only for diagnostics.
     """
 
     node: str
@@ -137,6 +138,8 @@ class ClusterStatus:
     """Whether members were added, removed or moved since bootstrap, so clients' node lists may be stale."""
     leader_changes: int = 0
     rejected: Mapping[str, int] = field(default_factory=dict)
+    timed_out: Mapping[str, int] = field(default_factory=dict)
+    dropped: Mapping[str, int] = field(default_factory=dict)
     storage: StorageStatus = field(default_factory=StorageStatus)
     is_paused: bool = False
     """Whether this node serves no clients until its snapshots have caught up (throttle.py)."""

@@ -150,10 +150,21 @@ class Engine:
 
     @property
     def rejection_counts(self) -> Counter[str]:
-        """Counts of rejected frames and dropped messages from peers, by reason."""
-        if (stats := self._resources.stats) is None or self._resources.network is None:
-            return Counter()
-        return stats.frames_rejected + stats.kernel.dropped
+        """Counts of rejected frames and connections of peers, by reason."""
+        stats = self._resources.stats
+        return Counter() if stats is None else stats.frames_rejected.copy()
+
+    @property
+    def timeout_counts(self) -> Counter[str]:
+        """Counts of peer connections that were closed because they made no progress, by reason."""
+        stats = self._resources.stats
+        return Counter() if stats is None else stats.transport.timed_out.copy()
+
+    @property
+    def dropped_message_counts(self) -> Counter[str]:
+        """Counts of Raft messages that were ignored, such as those of an older term, by reason."""
+        stats = self._resources.stats
+        return Counter() if stats is None else stats.kernel.dropped.copy()
 
     @property
     def storage_status(self) -> StorageStatus:
@@ -171,6 +182,7 @@ class Engine:
             snapshot_index=0 if newest is None else newest.index,
             snapshot_bytes=0 if newest is None else newest.length - store.attached_bytes,
             store_bytes=store.attached_bytes,
+            directories=self.registry.list_directories(),
             refused_directories=resources.refused_directories,
             snapshots=resources.stats.snapshots.counts_by_outcome(),
             snapshots_sent=kernel.stats.snapshots_sent,

@@ -39,6 +39,7 @@ class StorageStatus:
         snapshots_sent: Snapshots sent to followers since the start.
         snapshots_installed: Snapshots received from a leader since the start.
         store_bytes: Size of the newest snapshot's RocksDB files (the record store).
+        directories: The ids of the node's data directory, and of those that it has registered for other members.
         refused_directories: The members whose data directory was rejected in the peer handshake, each with the reason.
         is_without_cluster: Whether the data directory is new, and the node has seen no cluster that could admit it.
         damage: What is damaged, while the node needs a peer's snapshot; otherwise None.
@@ -60,6 +61,7 @@ class StorageStatus:
     snapshots_sent: int = 0
     snapshots_installed: int = 0
     store_bytes: int = 0
+    directories: tuple[str, ...] = ()
     refused_directories: Mapping[str, str] = field(default_factory=dict)
     is_without_cluster: bool = False
     damage: str | None = None
@@ -298,7 +300,15 @@ class EnginePort(Protocol):
 
     @property
     def rejection_counts(self) -> Mapping[str, int]:
-        """Counts of rejected frames and dropped messages from peers, by reason."""
+        """Counts of rejected frames and connections of peers, by reason."""
+
+    @property
+    def timeout_counts(self) -> Mapping[str, int]:
+        """Counts of peer connections that were closed because they made no progress, by reason."""
+
+    @property
+    def dropped_message_counts(self) -> Mapping[str, int]:
+        """Counts of Raft messages that were ignored, such as those of an older term, by reason."""
 
     @property
     def storage_status(self) -> StorageStatus:

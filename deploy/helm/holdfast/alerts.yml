@@ -282,6 +282,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses what comes to its Raft port: {{ $labels.reason }}."
           runbook: docs/operations/runbook.md#holdfastpeersrefused
+      - alert: HoldfastPeersTimeOut
+        expr: sum by (cluster, instance) (increase(holdfast_raft_connection_timeouts_total[15m])) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: The Raft connections of {{ $labels.instance }} keep timing out.
+          runbook: docs/operations/runbook.md#holdfastpeerstimeout
       - alert: HoldfastDiskNearlyFull
         # At the default limits, the journal and two snapshots need about 0.5 GB.
         expr: holdfast_disk_free_bytes < 1e9

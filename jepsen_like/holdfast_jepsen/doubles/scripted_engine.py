@@ -19,6 +19,8 @@ class ScriptedEngine:
 
     match_index: Mapping[str, int] = {}
     rejection_counts: Mapping[str, int] = {}
+    timeout_counts: Mapping[str, int] = {}
+    dropped_message_counts: Mapping[str, int] = {}
     storage_status = StorageStatus()
     members_index = 0
 

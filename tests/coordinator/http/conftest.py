@@ -189,6 +189,8 @@ class FakeNode:
             has_changed=self.has_changed,
             leader_changes=1,
             rejected={"schema": 2},
+            timed_out={"silent peer": 3},
+            dropped={"ack of an older term": 4},
             storage=StorageStatus(
                 journal_bytes=4096,
                 journal_segments=2,

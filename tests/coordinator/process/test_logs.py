@@ -170,6 +170,16 @@ class Scene:
         )
 
 
+async def test_leader_heard_again_in_its_term_is_neither_logged_nor_counted_as_elected() -> None:
+    scene = Scene()
+    with structlog.testing.capture_logs() as told:
+        for leader, term in (("n2", 4), (None, 4), ("n2", 4), (None, 4), ("n2", 5)):
+            scene.node.on_leader_change(leader, term)
+    found = [(each["event"], each["term"]) for each in told if each["event"] != "leader_lost"]
+    assert found == [("leader_elected", 4), ("leader_regained", 4), ("leader_elected", 5)]
+    assert scene.node.status().leader_changes == 2
+
+
 async def test_leader_change_is_logged_once_with_reason() -> None:
     scene = Scene()
     with structlog.testing.capture_logs() as told:

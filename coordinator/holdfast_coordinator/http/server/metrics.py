@@ -27,6 +27,7 @@ from holdfast.table.once.succession import is_replacing_another
 from holdfast.wire import DoubtSummary
 from holdfast_coordinator.node.diagnostics import usage
 from holdfast_coordinator.process.logs import count_dropped_lines
+from holdfast_coordinator.raft.transport.peer_connection import TimeoutReason
 from holdfast_coordinator.raft.transport.rejections import ADVICE_BY_REASON
 
 if TYPE_CHECKING:
@@ -351,7 +352,11 @@ class _NodeMetricsCollector(Collector):
             yield GaugeMetricFamily("holdfast_backup_age_seconds", text, age)
         yield from _collect_loss_metrics(self._node.machine)
         counters = (
-            ("raft_leader_changes", "Leader changes observed by this node.", status.leader_changes),
+            (
+                "raft_leader_changes",
+                "Newly elected leaders seen by this node.",
+                status.leader_changes,
+            ),
             (
                 "raft_slow_disk_transfers",
                 "Leadership transfers started because this node's disk was slow.",
@@ -377,9 +382,7 @@ class _NodeMetricsCollector(Collector):
         )
         for name, text, value in counters:
             yield CounterMetricFamily(f"holdfast_{name}", text, value=value)
-        text = "Rejected frames from other nodes, by reason."
-        rejected = sorted({**dict.fromkeys(ADVICE_BY_REASON, 0), **status.rejected}.items())
-        yield _build_labelled(CounterMetricFamily, "raft_frames_rejected", text, "reason", rejected)
+        yield from _collect_peer_trouble_metrics(status)
         text, snapshots = "Attempts to take a snapshot.", storage.snapshots.items()
         yield _build_labelled(CounterMetricFamily, "snapshots", text, "outcome", snapshots)
         text = "Log lines that standard error did not accept in time, by kind."
@@ -418,6 +421,19 @@ def _collect_backlog_metrics(report: NodeReport) -> Iterator[Metric]:
     yield _build_labelled(GaugeMetricFamily, "throttle", text, "state", states)
     text, counts = "Operations that a snapshot backlog held back.", report.throttled.items()
     yield _build_labelled(CounterMetricFamily, "throttled", text, "action", counts)
+
+
+def _collect_peer_trouble_metrics(status: ClusterStatus) -> Iterator[Metric]:
+    """Yield the counters of refusals, timeouts and ignored messages."""
+    # Known reasons start at 0, so that an alert sees their first increase.
+    rejected = {**dict.fromkeys(ADVICE_BY_REASON, 0), **status.rejected}
+    timed_out = {**{reason.value: 0 for reason in TimeoutReason}, **status.timed_out}
+    for name, text, counts in (
+        ("raft_frames_rejected", "Rejected frames from other nodes, by reason.", rejected),
+        ("raft_connection_timeouts", "Raft connections that timed out, by reason.", timed_out),
+        ("raft_messages_dropped", "Raft messages that were ignored, by reason.", status.dropped),
+    ):
+        yield _build_labelled(CounterMetricFamily, name, text, "reason", sorted(counts.items()))
 
 
 def _collect_loss_metrics(machine: Machine) -> Iterator[Metric]:

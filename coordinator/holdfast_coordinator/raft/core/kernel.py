@@ -702,12 +702,10 @@ class Kernel:
         name, term = self._raft.leader, self._raft.term
         if (name, term) == self._announced_leader:
             return
-        previous_leader, self._announced_leader = self._announced_leader[0], (name, term)
+        self._announced_leader = (name, term)
         self._replication.cancel_snapshot_transfers()
         self._slow_leader.reset()
         self._timeouts.on_leader_change(name, term)
-        if name not in (None, previous_leader):
-            self.stats.leader_changes += 1
         self._replica.host.on_leader_change(name, term)
 
 

@@ -92,7 +92,6 @@ class KernelConfig:
 class KernelStats:
     """Election, snapshot and dropped-message counters since the node started."""
 
-    leader_changes: int = 0
     elections: int = 0
     """The number of elections in which this node was a candidate."""
     dropped: Counter[str] = field(default_factory=Counter)

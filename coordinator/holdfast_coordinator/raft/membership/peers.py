@@ -246,6 +246,10 @@ class PeerRegistry:
         """Whether this node knows that its own data directory belongs to the cluster."""
         return self.node in self.known
 
+    def list_directories(self) -> tuple[str, ...]:
+        """Return the ids of this node's data directory and of all registered ones, sorted."""
+        return tuple(sorted({self.directory, *(each.directory for each in self.known.values())}))
+
     @property
     def has_founded_cluster(self) -> bool:
         """Whether this node is an initial member that has finished the bootstrap."""

@@ -27,6 +27,7 @@ import contextlib
 import hmac
 from collections import Counter
 from dataclasses import dataclass, field, replace
+from enum import StrEnum
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol, cast
 
@@ -100,12 +101,23 @@ SEND_BUFFER_MAX_BYTES = 64 * 2**20
 """The send buffer size at which a peer that is not reading is disconnected."""
 
 
+class TimeoutReason(StrEnum):
+    """Why a connection was closed for lack of progress. That points to the network or a stalled peer, and is no refusal."""
+
+    HANDSHAKE = "handshake timeout"
+    SILENT_PEER = "silent peer"
+    INCOMPLETE_FRAME = "incomplete frame"
+    SEND_BUFFER_OVERFLOW = "send buffer overflow"
+
+
 @dataclass(slots=True)
 class TransportStats:
     """Peer connection and traffic counters since the node started."""
 
     rejected: Counter[str] = field(default_factory=Counter)
     """The number of rejected peer connections, by reason."""
+    timed_out: Counter[str] = field(default_factory=Counter)
+    """The number of peer connections that were closed for lack of progress, by `TimeoutReason`."""
     connections: int = 0
     frames_in: int = 0
     frames_out: int = 0
@@ -345,6 +357,12 @@ class PeerConnection(asyncio.Protocol):
         self._record_rejection(reason)
         self.close()
 
+    def _time_out(self, reason: TimeoutReason) -> None:
+        """Close the connection and count it as timed out for `reason`."""
+        self.close_reason = reason.value
+        self._network.stats.timed_out[reason.value] += 1
+        self.close()
+
     def _record_rejection(self, reason: str, detail: str = "") -> None:
         address = None if self._transport is None else self._transport.get_extra_info("peername")
         self._network.record_rejection(reason, self.peer, address, detail)
@@ -353,7 +371,7 @@ class PeerConnection(asyncio.Protocol):
         if self._is_half_closed:
             self.close()
         else:
-            self.reject("handshake timeout")
+            self._time_out(TimeoutReason.HANDSHAKE)
 
     def _half_close(self) -> None:
         """Half-close the connection so that the peer can still read why it was rejected.
@@ -378,7 +396,7 @@ class PeerConnection(asyncio.Protocol):
         if self._is_inactive or self._transport is None:
             return
         if self._is_full and self.unsent_bytes > SEND_BUFFER_MAX_BYTES:
-            return self.reject("send buffer overflow")
+            return self._time_out(TimeoutReason.SEND_BUFFER_OVERFLOW)
         frame = pack_frame(self._keys[0], self._sequences[0], body)
         self._sequences[0] += 1
         self._last_sent_at = self._now()
@@ -439,7 +457,7 @@ class PeerConnection(asyncio.Protocol):
         if not waiting or self._transport is None:
             return
         if self.unsent_bytes > SEND_BUFFER_MAX_BYTES:
-            return self.reject("send buffer overflow")
+            return self._time_out(TimeoutReason.SEND_BUFFER_OVERFLOW)
         self._transport.write(waiting)
 
     def _split_and_handle_frames(self, data: bytes) -> None:
@@ -677,13 +695,13 @@ class PeerConnection(asyncio.Protocol):
         self._checked_at = now
         timeout = IDLE_TIMEOUT_SECONDS + self._network.idle_allowance_seconds
         if now - self._last_received_at > timeout:
-            return self.reject("silent peer")
+            return self._time_out(TimeoutReason.SILENT_PEER)
         frames, buffered, advanced_at = self._frame_progress
         has_grown = len(self._buffer) >= buffered + PARTIAL_FRAME_BYTES_MIN
         if was_paused or not self._buffer or self._sequences[1] > frames or has_grown:
             self._frame_progress = self._sequences[1], len(self._buffer), now
         elif now - advanced_at > timeout:
-            return self.reject("incomplete frame")
+            return self._time_out(TimeoutReason.INCOMPLETE_FRAME)
         self._timer = loop.call_later(PING_SECONDS, self._ping_or_time_out)
         if (
             self._rollback_detector

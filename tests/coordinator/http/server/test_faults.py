@@ -144,6 +144,9 @@ async def test_metrics_count_requests_without_exposing_lock_keys(serve, node):
         'holdfast_rejected_total{reason="not_found"} 1.0',
         'holdfast_rejected_total{reason="internal"} 0.0',  # or the first one would be no increase
         'holdfast_raft_frames_rejected_total{reason="schema"} 2.0',
+        'holdfast_raft_connection_timeouts_total{reason="silent peer"} 3.0',
+        'holdfast_raft_connection_timeouts_total{reason="handshake timeout"} 0.0',
+        'holdfast_raft_messages_dropped_total{reason="ack of an older term"} 4.0',
         "holdfast_journal_fsync_duration_seconds_count 1.0",
         "holdfast_apply_duration_seconds_count 1.0",
         "holdfast_raft_leader 1.0",

@@ -27,7 +27,7 @@ async def test_corrupt_oversized_length_prefix_closes_connection(pair: Pair, tim
     for _ in range(PINGS_PER_TIMEOUT + 2):
         pair.carry()
         time.pass_by(PING_SECONDS)
-    assert pair.two.rejected == {"incomplete frame": 1}
+    assert (pair.two.timed_out, pair.two.rejected) == ({"incomplete frame": 1}, {})
 
 
 async def test_large_frame_arriving_steadily_is_delivered_even_after_the_idle_timeout(
@@ -39,4 +39,4 @@ async def test_large_frame_arriving_steadily_is_delivered_even_after_the_idle_ti
     for offset in range(0, len(frame), piece):
         pair.two.connection.data_received(frame[offset : offset + piece])
         time.pass_by(PING_SECONDS)
-    assert (pair.two.rejected, len(pair.two.ears.events)) == ({}, events + 1)
+    assert (pair.two.timed_out, len(pair.two.ears.events)) == ({}, events + 1)

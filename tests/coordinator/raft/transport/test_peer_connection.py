@@ -118,6 +118,10 @@ class End:
     def rejected(self) -> dict[str, int]:
         return dict(self.network.stats.rejected)
 
+    @property
+    def timed_out(self) -> dict[str, int]:
+        return dict(self.network.stats.timed_out)
+
 
 class Pair:
     """Both ends of a connection that n1 has dialed to n2."""
@@ -198,7 +202,7 @@ class TestSilence:
         assert not pair.one.wire.is_aborted
         time.pass_by(PING_SECONDS)
         assert pair.one.wire.is_aborted
-        assert pair.one.rejected == {"silent peer": 1}
+        assert (pair.one.timed_out, pair.one.rejected) == ({"silent peer": 1}, {})
         assert pair.one.connection.close_reason == "silent peer"
         pair.one.connection.connection_lost(None)
         assert pair.one.ears.events == [("connected", "n2"), ("disconnected", "n2")]
@@ -216,14 +220,14 @@ class TestSilence:
         for _ in range(20):
             pair.one.connection.data_received(bytes(piece))
             time.pass_by(PING_SECONDS)
-        assert pair.one.rejected == ({"incomplete frame": 1} if is_closed else {})
+        assert pair.one.timed_out == ({"incomplete frame": 1} if is_closed else {})
 
     async def test_slow_disks_lengthen_the_idle_timeout(self, pair: Pair, time: Time) -> None:
         pair.one.network.idle_allowance_seconds = 5.0
         time.pass_by(IDLE_TIMEOUT_SECONDS + 5.0)
         assert not pair.one.wire.is_aborted
         time.pass_by(PING_SECONDS)
-        assert pair.one.rejected == {"silent peer": 1}
+        assert (pair.one.timed_out, pair.one.rejected) == ({"silent peer": 1}, {})
 
     async def test_local_process_stall_does_not_trigger_the_idle_timeout_at_once(
         self, pair: Pair, time: Time
@@ -247,7 +251,7 @@ class TestTheHandshake:
         assert not two.wire.is_aborted
         time.pass_by(JUST)
         assert two.wire.is_aborted
-        assert two.rejected == {"handshake timeout": 1}
+        assert (two.timed_out, two.rejected) == ({"handshake timeout": 1}, {})
         assert two.ears.events == []
 
     async def test_handshake_with_wrong_secret_is_aborted_by_dialer(self, time: Time) -> None:
@@ -293,7 +297,7 @@ class TestAFullBuffer:
         assert len(one.wire.written) == 1
         one.wire.unread += 1
         one.network.send_application_messages("n2", [b"x"])
-        assert one.rejected == {"send buffer overflow": 1}
+        assert (one.timed_out, one.rejected) == ({"send buffer overflow": 1}, {})
         assert one.wire.is_aborted
         one.network.send_application_messages("n2", [b"x"])
         assert len(one.wire.written) == 1

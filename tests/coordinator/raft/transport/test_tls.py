@@ -297,7 +297,8 @@ async def test_stalled_tls_handshake_times_out(
     for stranger in strangers:
         stranger.writer.write(b"\x16\x03\x01\x02\x00\x01")
         await stranger.closed()
-    assert network.stats.rejected == {"too many strangers": 1, "handshake timeout": 2}
+    assert network.stats.rejected == {"too many strangers": 1}
+    assert network.stats.timed_out == {"handshake timeout": 2}
 
 
 async def test_rejected_connection_left_open_is_closed_after_timeout(

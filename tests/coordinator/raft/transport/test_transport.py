@@ -383,7 +383,8 @@ async def test_unauthenticated_connections_are_limited_in_number_and_time(
     strangers = [await Stranger.connect(network) for _ in range(3)]
     for stranger in strangers:
         await stranger.closed()
-    assert network.stats.rejected == {"too many strangers": 1, "handshake timeout": 2}
+    assert network.stats.rejected == {"too many strangers": 1}
+    assert network.stats.timed_out == {"handshake timeout": 2}
 
 
 async def test_peer_connects_when_unauthenticated_slots_are_full(
@@ -412,7 +413,7 @@ async def test_peer_that_stops_reading_is_disconnected(
         network.send_application_messages("n1", [bytes(2**20)])
     await ears.until(lambda: ("disconnected", "n1") in ears.events)
     assert ("full", "n1") in ears.events
-    assert network.stats.rejected == {"send buffer overflow": 1}
+    assert network.stats.timed_out == {"send buffer overflow": 1}
     assert network.connected_peers == frozenset()
     peer.writer.close()
 
