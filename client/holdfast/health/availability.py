@@ -164,10 +164,10 @@ def _check_quorum(first: ClusterPoll, poll: ClusterPoll) -> list[Finding]:
     down, everyone = tuple(sorted(voters - up)), tuple(poll.by_node)
     needed = len(voters) // 2 + 1
     spare = len(up) - needed
-    state = "count in the leader's quorum" if uncounted else "are up"
+    state = "count in the leader's quorum" if uncounted else "can be reached"
     remedies = []
-    if stopped := sorted(set(down) - find_refused_nodes(poll) - uncounted):
-        remedies.append(f"start {', '.join(stopped)}")
+    if unreachable := sorted(set(down) - find_refused_nodes(poll) - uncounted):
+        remedies.append(_advise_on_unreachable_nodes(unreachable))
     if starting := uncounted & _find_starting_nodes(first, poll):
         remedies.append(f"wait for {', '.join(sorted(starting))}")
     if names := ", ".join(sorted(uncounted - starting)):
@@ -175,6 +175,9 @@ def _check_quorum(first: ClusterPoll, poll: ClusterPoll) -> list[Finding]:
             f"check the Raft address, firewall, disk and log of {names} (running, but not replicating)"
         )
     remedy = ", and ".join(remedies) or "see the findings on the data directory"
+    if spare < 0 and (leader := _find_unpolled_leader(poll)) is not None:
+        seen = f"{len(up)} of {len(voters)} nodes {state} from here; the leader {leader} may reach more"
+        return [Finding("majority", "bad", down, seen, remedy)]
     if spare < 0:
         seen = f"{len(up)} of {len(voters)} nodes {state}, and a quorum needs {needed}: locks cannot be granted"
         return [Finding("majority", "bad", down, seen, f"{remedy}. {LOST_QUORUM_ADVICE}")]
@@ -184,12 +187,27 @@ def _check_quorum(first: ClusterPoll, poll: ClusterPoll) -> list[Finding]:
         return [Finding("majority", "warning", everyone, seen, "run three nodes in production")]
     if spare == 0:
         seen = f"{len(up)} of {len(voters)} nodes {state}: the loss of one more stops the cluster"
-        advice = f"{remedy} before making any other change to the cluster"
+        advice = f"{remedy}; until then, make no other change to the cluster"
         return [Finding("majority", "bad", down, seen, advice)]
     if down:
         seen = f"{len(up)} of {len(voters)} nodes {state}; the cluster still has a quorum"
         return [Finding("majority", "bad", down, seen, remedy)]
     return _check_tolerance(poll, spare)
+
+
+def _advise_on_unreachable_nodes(names: list[str]) -> str:
+    """Return the advice for nodes that are silent, which a stopped process and a firewall cause alike."""
+    if len(names) == 1:
+        return (
+            f"check the firewall and the Raft address of {names[0]}, or start it if it is stopped"
+        )
+    return f"check the firewall and the Raft addresses of {', '.join(names)}, or start any that is stopped"
+
+
+def _find_unpolled_leader(poll: ClusterPoll) -> str | None:
+    """Return the name of a leader that a responding node is connected to, but that sent no report itself."""
+    best = find_best_informed(poll)
+    return None if best is None or best.leader in poll.by_node else best.leader
 
 
 def _check_tolerance(poll: ClusterPoll, spare: int) -> list[Finding]:
@@ -226,7 +244,7 @@ def _check_peer_connections(poll: ClusterPoll, explained: set[str]) -> list[Find
         return []
     advice = (
         "check the raft addresses, the firewall, the cluster secret and the certificates; "
-        "holdfast_raft_frames_rejected_total and the nodes' logs say why one refuses the other"
+        "the nodes' logs say if one refuses the other, and holdfast_raft_connection_timeouts_total points to the network"
     )
     seen = f"no Raft connection between {'; '.join(cut)}"
     return [Finding("connections", "bad", tuple(cut), seen, advice)]

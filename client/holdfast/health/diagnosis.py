@@ -39,6 +39,7 @@ from holdfast.health.denials import classify_denial, find_denial
 from holdfast.health.doubts import check_doubts
 from holdfast.health.finding import Finding, Severity
 from holdfast.health.incarnation import check_incarnation
+from holdfast.health.mixed_clusters import find_mixed_clusters
 from holdfast.health.reconcilers import check_reconcilers
 from holdfast.health.replicas import check_replicas
 from holdfast.health.slow_disks import explain_slow_disks
@@ -69,8 +70,11 @@ _FOREIGN_URL_ADVICE: Final = (
 def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Finding]:
     """Run every health check on two polls of the cluster and return the findings, most severe first.
 
-    `now_ms` is Unix time in milliseconds, used only for certificate expiry.
+    `now_ms` is Unix time in milliseconds, used only for certificate expiry. If the nodes belong to different clusters, that
+    is the only finding, because every other check would give wrong advice.
     """
+    if (mixed := find_mixed_clusters(second.views)) is not None:
+        return [mixed]
     findings = _check_nodes_respond(second)
     findings += _check_duplicates(second)
     first = _exclude_duplicates(first)
@@ -79,7 +83,6 @@ def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Fi
     findings += map(_warn_of_non_member, sorted(non_members))
     first, second = _exclude_nodes(first, non_members), _exclude_nodes(second, non_members)
     if second.reports:
-        findings += _check_cluster_id(second)
         findings += check_availability(first, second)
         findings += check_stores(second)
         undamaged = _exclude_nodes(second, find_damaged_nodes(second))
@@ -155,22 +158,6 @@ def _advise_on_error(error: HoldfastError) -> str:
     if isinstance(error, Refused) and error.code == Code.NOT_FOUND:
         return "the node may be healthy but is too old to send a health report; upgrade it, or check /v1/cluster"
     return "check the node's log; start the node or fix its network connection"
-
-
-def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
-    names = sorted({view_of(report).cluster for report in poll.reports})
-    if len(names) == 1:
-        return []
-    seen = f"the addresses belong to different clusters: {', '.join(names)}"
-    advice = "give the addresses of one cluster"
-    if len({name.partition("#")[0] for name in names}) == 1:
-        nodes = ", ".join(f"{report.node} has {view_of(report).cluster}" for report in poll.reports)
-        seen = f"the nodes have different incarnations (the number after #): {nodes}"
-        advice = (
-            "if a restore is unfinished, restore the remaining nodes from the same file. If the restored cluster serves, write "
-            "its `incarnation` into the cluster.yml of the other nodes and of the operator, and replace those nodes"
-        )
-    return [Finding("cluster", "bad", _node_names(poll), seen, advice)]
 
 
 def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
@@ -430,7 +417,7 @@ def _check_leader_changes_and_stalls(first: ClusterPoll, second: ClusterPoll) ->
         earlier = before.get(report.node)
         if earlier is None or view_of(earlier).boot != view_of(report).boot:
             continue
-        if view_of(report).leader_changes > view_of(earlier).leader_changes:
+        if _has_seen_election(earlier, report):
             seen = "the leader changed during the check"
             advice = "if this recurs, check for slow disks, CPU overload and network problems"
             findings.append(Finding("leader changes", "warning", (report.node,), seen, advice))
@@ -439,6 +426,13 @@ def _check_leader_changes_and_stalls(first: ClusterPoll, second: ClusterPoll) ->
             advice = "give the node a dedicated CPU core"
             findings.append(Finding("stalls", "warning", (report.node,), seen, advice))
     return findings
+
+
+def _has_seen_election(earlier: NodeReport, later: NodeReport) -> bool:
+    """Return whether a node has seen a new leader between two reports. An older node's counter also rises when a link flaps."""
+    before, after = view_of(earlier), view_of(later)
+    is_same_leadership = (after.term, after.leader) == (before.term, before.leader)
+    return after.leader_changes > before.leader_changes and not is_same_leadership
 
 
 def _build_ok_finding(poll: ClusterPoll, check: str, seen: str) -> list[Finding]:

@@ -2817,6 +2817,7 @@ components:
       required: [cluster, node, version, format_levels, leader, term, ready, lag_ms, commit_index, applied_index, leader_changes, clock_us, boot, stalls, peers, syncs, storage, certificates, settings, locks, doubts, reconcilers, backups, limits, redis_databases, usage, history, config, members, refused_directories]
       properties:
         cluster: {type: string}
+        cluster_id: {oneOf: [{$ref: '#/components/schemas/ClusterId'}, {type: 'null'}], description: 'The id that tells clusters of the same name apart. Null until the cluster''s first session, and absent on older nodes.'}
         node: {type: string, description: The name of the responding node.}
         version: {type: string, description: The Holdfast version.}
         format_levels:
@@ -2834,7 +2835,7 @@ components:
         lag_ms: {oneOf: [{$ref: '#/components/schemas/Milliseconds'}, {type: 'null'}], description: How long the node has been behind the leader's commit index; null if it never caught up.}
         commit_index: {$ref: '#/components/schemas/Count'}
         applied_index: {$ref: '#/components/schemas/Count'}
-        leader_changes: {$ref: '#/components/schemas/Count', description: Leader changes since this process started.}
+        leader_changes: {$ref: '#/components/schemas/Count', description: The newly elected leaders that this process has seen. Older nodes also count a leader that they hear again.}
         clock_us: {$ref: '#/components/schemas/Count', description: The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful.}
         boot: {$ref: '#/components/schemas/Count', description: How often the data directory has been opened.}
         stalls: {$ref: '#/components/schemas/Count', description: How often the event loop stalled for half an election timeout.}
@@ -3051,7 +3052,7 @@ components:
               additionalProperties: {type: array, items: {type: string}}
               description: |-
                 The names of up to 32 settings for each kind of problem: `placeholder_secret`, `placeholder_token`, `literal_pattern`,
-                `plaintext_raft` and `needs_restart`. Absent on older nodes.
+                `insecure`, `plaintext_tokens`, `plaintext_raft` and `needs_restart`. Absent on older nodes.
         incarnation:
           description: The configured and the actual fencing token epoch. A restore needs an `incarnation` above both. Absent on older nodes.
           type: object
@@ -3061,6 +3062,7 @@ components:
             configured: {$ref: '#/components/schemas/Count', description: The value in this node's cluster.yml.}
             of_tokens: {$ref: '#/components/schemas/Count', description: 'The last token divided by 2^40, which an import can raise.'}
         members: {$ref: '#/components/schemas/MemberList'}
+        directories: {type: array, items: {type: string}, description: 'The ids of this node''s data directory, and of those that it knows of other members. Absent on older nodes.'}
         refused_directories: {type: object, additionalProperties: {type: string, x-extensible-enum: [rolled back, another data directory]}, description: 'The members whose data directory this node refuses, by name; the node itself if it was rolled back.'}
     LockOrPage:
       description: A `Lock` or a `LockPage`.

@@ -37,10 +37,10 @@ async def test_open_page_survives_node_failure_and_quorum_loss(cluster, scene, p
         await expect(page.locator(".notice")).to_contain_text(f"{here} is cut off", timeout=60_000)
         await expect(verdict).to_contain_text("survivor")
         await page.goto(f"{cluster.url(here)}/ui/#/cluster")
-        await expect(page.locator(".findings")).to_contain_text("start the nodes that are down")
+        await expect(page.locator(".findings")).to_contain_text("start any node that is stopped")
     finally:
         await cluster.start(*(name for name in cluster.names if name not in cluster.running))
-    await expect(page.get_by_text("start the nodes that are down")).to_have_count(0, timeout=60_000)
+    await expect(page.get_by_text("any node that is stopped")).to_have_count(0, timeout=60_000)
 
 
 async def test_bearer_token_is_prompted_for_and_kept_only_in_page_memory(

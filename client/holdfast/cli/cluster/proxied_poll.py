@@ -13,8 +13,10 @@ from holdfast.health.cluster_poll import (
     find_live_members,
     find_members,
 )
+from holdfast.health.mixed_clusters import are_of_different_clusters
 from holdfast.health.stalled_nodes import find_stalls
 from holdfast.protocol.cluster.stalls import parse_stall
+from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:
     import ssl
@@ -56,7 +58,7 @@ def _find_unseen_members(poll: ClusterPoll) -> set[str]:
 
 
 def _merge_polls(earlier: ClusterPoll, later: ClusterPoll) -> ClusterPoll:
-    """Combine two polls, keeping one report or stall of each node."""
+    """Combine two polls, keeping one report or stall of each node. Namesakes in different clusters are different nodes."""
     errors = dict(earlier.errors_by_url)
     known = {stall.node for stall in find_stalls(earlier).values()}
     stalls = find_stalls(later)
@@ -65,8 +67,12 @@ def _merge_polls(earlier: ClusterPoll, later: ClusterPoll) -> ClusterPoll:
             errors[f"{url} (another request)" if url in errors else url] = error
         elif stalls[url].node not in known:
             errors[f"{url} ({stalls[url].node})"] = error
-    added = (report for name, report in later.by_node.items() if name not in earlier.by_node)
-    return ClusterPoll((*earlier.reports, *added), errors)
+    reports = list(earlier.reports)
+    for report in later.reports:
+        namesakes = (view_of(each) for each in reports if each.node == report.node)
+        if all(are_of_different_clusters(view_of(report), each) for each in namesakes):
+            reports.append(report)
+    return ClusterPoll(tuple(reports), errors)
 
 
 async def _probe_members(

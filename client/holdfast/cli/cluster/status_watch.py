@@ -18,10 +18,11 @@ from rich.text import Text
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.connection import connect_cluster
-from holdfast.cli.output import create_console, create_table, print_json, print_line
+from holdfast.cli.output import create_console, create_table, print_error, print_json, print_line
 from holdfast.health import denials
 from holdfast.health.cluster_poll import collect_reports, has_quorum
 from holdfast.health.doubts import count_reported_doubts, format_counts
+from holdfast.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
 from holdfast.protocol.cluster.node_report import LockCountsView
 from holdfast.results.reports import view_of
 
@@ -56,13 +57,19 @@ async def watch_status(endpoints: str, *, seconds: float, rounds: int | None, as
     poll = collect_reports(before)
     if not poll.reports and denials.find_denial(before) is not None:
         return exit_codes.FAILED
+    if (mixed := find_mixed_clusters(poll.views)) is not None:
+        print_error(format_mixed_clusters(mixed))
+        return exit_codes.FAILED
     can_grant = find_report_with_leader(before) is not None and has_quorum(poll)
     return exit_codes.OK if can_grant else exit_codes.UNREACHABLE
 
 
 def find_report_with_leader(responses: ReportsByUrl) -> holdfast.NodeReport | None:
-    """Return the node report with the highest term among those that name a leader."""
-    known = [each for each in collect_reports(responses).reports if each.leader is not None]
+    """Return the node report with the highest term among those that name a leader, or None if they are of different clusters."""
+    poll = collect_reports(responses)
+    if find_mixed_clusters(poll.views) is not None:
+        return None
+    known = [each for each in poll.reports if each.leader is not None]
     return max(known, key=lambda report: view_of(report).term, default=None)
 
 
@@ -92,8 +99,10 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
     informed = find_report_with_leader(now)
     if not collect_reports(now).reports:
         return str(denials.find_denial(now) or "no node responds")
+    if (mixed := find_mixed_clusters(collect_reports(now).views)) is not None:
+        return mixed.seen
     if not has_quorum(collect_reports(now)):
-        return "no majority of the nodes is up: locks cannot be granted"
+        return "no majority of the nodes can be reached: locks cannot be granted"
     if informed is None:
         return "no leader: locks cannot be granted"
     freshest = max(collect_reports(now).reports, key=lambda report: view_of(report).applied_index)

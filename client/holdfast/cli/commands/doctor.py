@@ -40,6 +40,7 @@ from holdfast.health.cluster_poll import (
     has_leader,
 )
 from holdfast.health.finding import Finding, Severity
+from holdfast.health.mixed_clusters import find_mixed_clusters
 from holdfast.health.stalled_nodes import explain_stalls
 from holdfast.protocol.cluster.advice import advise_on_wrong_http_address
 from holdfast.protocol.cluster.node_report import ReconcilerSummary
@@ -91,6 +92,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
     The checks cover reachability, members and their addresses, refused data directories, leadership,
     replication lag, quorum, disk latency and space, clock drift, versions and format levels, certificate expiry,
     differing settings, keys in doubt, reconcilers, backups, verification periods, and every limit that is 80 % used.
+    If the endpoints lead to different clusters, it reports only that.
 
     For a SQL store, they cover reachability, keys in doubt, reconcilers and verification periods.
 
@@ -164,6 +166,8 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
             first = await _poll(client)
         await asyncio.sleep(seconds)
         second = await _poll(client)
+        if (mixed := find_mixed_clusters(second.views)) is not None:
+            return _Diagnosis([mixed])
         open_keys = await doubts.read_cluster_doubts(client, second)
         of_periods, verified = (
             await periods.check_periods(client) if has_leader(second) else ([], None)

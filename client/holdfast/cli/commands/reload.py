@@ -13,6 +13,7 @@ from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line
+from holdfast.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ConfigReloadedView
@@ -45,6 +46,7 @@ def reload(endpoints: str, as_json: bool) -> None:
     Exit codes:
       0   every member of the cluster has accepted its file; some settings may still need a restart
       1   a node refused or did not respond, or --endpoints omits a member
+          or leads to different clusters
       69  no node responded
     """
     results, members = asyncio.run(_reload_nodes(admin_api.parse_node_urls(endpoints)))
@@ -68,27 +70,48 @@ def reload(endpoints: str, as_json: bool) -> None:
 
 
 async def _reload_nodes(urls: tuple[str, ...]) -> tuple[list[_ReloadResult], set[str]]:
-    """Reload the nodes one at a time, and return each result and the names of the cluster's members."""
-    members: set[str] = set()
+    """Reload the nodes one at a time, and return each result and the names of the cluster's members.
+
+    Exit before any reload if the nodes belong to different clusters, where one could confirm in place of its namesake.
+    """
     async with admin_api.open_http_session(admin_api.ADMIN_TIMEOUT_SECONDS) as http:
-        return [await _reload_node(http, url, members) for url in urls], members
+        responses = {url: await _read_report(http, url) for url in urls}
+        reports = [each for each in responses.values() if isinstance(each, NodeReportView)]
+        if (mixed := find_mixed_clusters(reports)) is not None:
+            fail(f"nothing was reloaded: {format_mixed_clusters(mixed)}", exit_codes.FAILED)
+        results = [
+            await _reload_node(http, url, each.node) if isinstance(each, NodeReportView) else each
+            for url, each in responses.items()
+        ]
+    peers = {peer.name for report in reports for peer in report.peers}
+    return results, peers | {report.node for report in reports}
 
 
-async def _reload_node(http: aiohttp.ClientSession, url: str, members: set[str]) -> _ReloadResult:
-    """Reload one node and return the result, adding the members that it knows to `members`."""
-    node = None
+async def _read_report(http: aiohttp.ClientSession, url: str) -> NodeReportView | _ReloadResult:
+    """Return the report of the node at `url`, or the result that says why it cannot be reloaded."""
+    request = admin_api.AdminRequest("GET", "/cluster/node", is_idempotent=True)
     try:
-        request = admin_api.AdminRequest("GET", "/cluster/node", is_idempotent=True)
-        body = await admin_api.send_to_cluster(http, [url], request)
-        report = decode_response(body, NodeReportView)
-        node = report.node
-        members.update([node], (peer.name for peer in report.peers))
-        request = admin_api.AdminRequest("POST", "/cluster/reload")
         body = await admin_api.send_to_cluster(http, [url], request)
     except admin_api.AdminRequestError as error:
-        if node is not None and error.may_have_acted:
-            return _ReloadResult(url, node, "unknown", str(error))
-        return _ReloadResult(url, node, "refused" if error.code else "unreachable", str(error))
+        return _build_failed_result(url, None, error)
+    return decode_response(body, NodeReportView)
+
+
+def _build_failed_result(
+    url: str, node: str | None, error: admin_api.AdminRequestError
+) -> _ReloadResult:
+    if node is not None and error.may_have_acted:
+        return _ReloadResult(url, node, "unknown", str(error))
+    return _ReloadResult(url, node, "refused" if error.code else "unreachable", str(error))
+
+
+async def _reload_node(http: aiohttp.ClientSession, url: str, node: str) -> _ReloadResult:
+    """Reload one node and return the result."""
+    request = admin_api.AdminRequest("POST", "/cluster/reload")
+    try:
+        body = await admin_api.send_to_cluster(http, [url], request)
+    except admin_api.AdminRequestError as error:
+        return _build_failed_result(url, node, error)
     view = decode_response(body, ConfigReloadedView)
     pending = {
         "restart the node": view.needs_restart,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
+from functools import partial
+from typing import Any, NoReturn
 
 import click
 
@@ -23,6 +24,7 @@ from holdfast.cli.options import json_option
 from holdfast.cli.output import (
     create_console,
     create_table,
+    fail,
     print_error,
     print_json,
     print_line,
@@ -31,6 +33,8 @@ from holdfast.cli.output import (
 from holdfast.health import denials, doubts
 from holdfast.health.availability import EMPTY_NODES_ADVICE
 from holdfast.health.cluster_poll import collect_reports
+from holdfast.health.finding import Finding
+from holdfast.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
 from holdfast.stores.address import parse_store_address
 
 
@@ -54,7 +58,8 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
     \b
     Exit codes:
       0   at least one node knows a leader
-      1   the credential was refused, or TLS failed; the cluster may be healthy
+      1   the credential was refused, TLS failed, or the endpoints lead to
+          different clusters; the cluster may be healthy
       69  no node responded or there is no leader, so no lock can be granted
     """
     if watch:
@@ -64,7 +69,9 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
 
         watching = watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)
         raise click.exceptions.Exit(run_coroutine_or_exit(watching))
-    views, open_keys = call_client_or_exit(endpoints, lambda client: _read(client, endpoints))
+    views, open_keys, mixed = call_client_or_exit(endpoints, partial(_read, endpoints=endpoints))
+    if mixed is not None:
+        _exit_for_mixed_clusters(views, mixed, as_json=as_json)
     responses = {url: view for url, view in views.items() if isinstance(view, holdfast.ClusterInfo)}
     best = max(
         responses.values(),
@@ -98,17 +105,31 @@ StatusByUrl = dict[str, "holdfast.ClusterInfo | holdfast.HoldfastError"]
 
 async def _read(
     client: holdfast.AsyncClient, endpoints: str
-) -> tuple[StatusByUrl, doubts.Doubts | None]:
+) -> tuple[StatusByUrl, doubts.Doubts | None, Finding | None]:
+    """Return each endpoint's status, the keys in doubt, and any finding that the endpoints lead to different clusters."""
     if parse_store_address(endpoints) is None:
         # Together, so that a node that hangs costs one timeout.
         views, reports = await asyncio.gather(client.statuses(), client.reports())
-        return views, await doubts.read_cluster_doubts(client, collect_reports(reports))
+        poll = collect_reports(reports)
+        if (mixed := find_mixed_clusters(poll.views)) is not None:
+            return views, None, mixed
+        return views, await doubts.read_cluster_doubts(client, poll), None
     views = await client.statuses()
     for view in views.values():
         if isinstance(view, holdfast.BadRequest):  # the address is invalid
             raise view
     is_up = any(isinstance(view, holdfast.ClusterInfo) for view in views.values())
-    return views, await doubts.read_store_doubts(client) if is_up else None
+    return views, await doubts.read_store_doubts(client) if is_up else None, None
+
+
+def _exit_for_mixed_clusters(views: StatusByUrl, mixed: Finding, *, as_json: bool) -> NoReturn:
+    """Print each node's own state, without choosing one cluster's leader and members, and exit with an error."""
+    if as_json:
+        print_json(_status_json(views, None) | {"doubts": None})
+    else:
+        _print_status(views, None)
+        _print_errors(views)
+    fail(format_mixed_clusters(mixed), exit_codes.FAILED)
 
 
 def _is_refusal(url: str, view: holdfast.ClusterInfo | holdfast.HoldfastError) -> bool:

@@ -257,7 +257,7 @@ class ConfigView(msgspec.Struct, frozen=True):
     """Whether a second cluster secret is valid, as during a rotation."""
     concerns: wire.AddedLater[dict[str, list[str]]] = {}
     """The names of up to 32 settings for each kind of problem: `placeholder_secret`, `placeholder_token`, `literal_pattern`,
-    `plaintext_raft` and `needs_restart`. Absent on older nodes.
+    `insecure`, `plaintext_tokens`, `plaintext_raft` and `needs_restart`. Absent on older nodes.
     """
 
 
@@ -282,6 +282,8 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     """The diagnostic report of one node, returned by `GET /v1/cluster/node`."""
 
     cluster: str
+    cluster_id: wire.AddedLater[wire.ClusterId | None] = None
+    """The id that tells clusters of the same name apart. Null until the cluster's first session, and absent on older nodes."""
     node: str
     """The name of the responding node."""
     version: str
@@ -295,7 +297,7 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     commit_index: wire.Count
     applied_index: wire.Count
     leader_changes: wire.Count
-    """Leader changes since this process started."""
+    """The newly elected leaders that this process has seen. Older nodes also count a leader that they hear again."""
     clock_us: wire.Count
     """The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful."""
     boot: wire.Count
@@ -322,6 +324,8 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     config: wire.SetByNodes[ConfigView | None] = None
     incarnation: wire.AddedLater[wire.SetByNodes[IncarnationView | None]] = None
     members: MemberList = []
+    directories: wire.AddedLater[list[str]] = []
+    """The ids of this node's data directory, and of those that it knows of other members. Absent on older nodes."""
     refused_directories: wire.SetByNodes[dict[str, _Refusal] | None] = None
     """The members whose data directory this node refuses, by name; the node itself if it was rolled back."""
 

@@ -209,7 +209,7 @@ def _build_no_leader_finding(report: NodeReportView) -> Finding:
         return Finding("leader", "bad", (node,), seen, advice)
     advice = (
         f"open the console of {' or '.join(unreachable)}. If the cluster works there, repair the network of {node}; "
-        "otherwise start the nodes that are down"
+        "otherwise start any node that is stopped, and check the firewall and the Raft addresses of those that run"
     )
     seen = f"{seen}. It cannot reach {', '.join(unreachable)}"
     return Finding("leader", "bad", (node,), seen, advice)

@@ -46,6 +46,7 @@ def build_node_report_view(
     locks = LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__))
     return NodeReportView(
         cluster=status.cluster,
+        cluster_id=machine.state.cluster_id,
         node=status.node,
         version=report.version,
         format_levels=FormatLevelsView(*levels),
@@ -99,6 +100,7 @@ def build_node_report_view(
         ),
         incarnation=IncarnationView(vitals.incarnation, incarnation_of(machine)),
         members=_build_member_views(status),
+        directories=list(storage.directories),
         refused_directories=dict(storage.refused_directories),
     )
 

@@ -132,7 +132,7 @@ def test_healthy_cluster_passes_every_check() -> None:
         ({"ready": False, "lag_ms": 4_000}, "lag", "bad", "4000 ms"),
         ({"ready": False, "lag_ms": None}, "lag", "bad", "has not caught up"),
         ({"version": "0.2.0"}, "versions", "warning", "0.1.0, 0.2.0"),
-        ({"cluster": "other"}, "cluster", "bad", "other, test"),
+        ({"cluster": "other"}, "cluster", "bad", "test has n1, n3; other has n2"),
         ({"cluster": "test#2"}, "cluster", "bad", "different incarnations"),
         ({"syncs__p99_us": 30_000}, "disk", "warning", "30.0 ms"),
         ({"syncs__p99_us": 300_000}, "disk", "bad", "300.0 ms"),
@@ -260,7 +260,7 @@ def test_doctor_reports_node_with_rolled_back_data_and_excludes_it_from_the_quor
     assert directory.advice.endswith(
         "start it with an empty one, and run: holdfast replace-node n3"
     )
-    assert majority.seen.startswith("2 of 3 nodes are up")
+    assert majority.seen.startswith("2 of 3 nodes can be reached")
     assert "start" not in majority.advice
 
 
@@ -469,7 +469,7 @@ def test_unreadable_certificate_is_reported() -> None:
 
 
 def test_leader_changes_and_stalls_between_polls_are_reported() -> None:
-    later = look(3.0, n2={"leader_changes": 2}, n3={"stalls": 1})
+    later = look(3.0, n2={"leader_changes": 2, "term": 4}, n3={"stalls": 1}, n1={"term": 4})
     assert [(each.check, each.nodes) for each in wrong(look(0.0), later)] == [
         ("leader changes", ("n2",)),
         ("stalls", ("n3",)),
