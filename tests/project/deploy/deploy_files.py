@@ -1,7 +1,7 @@
 """Helpers that find and run the external tools which validate the deployment files.
 
 Rule: in CI (the variable CI is set), a missing tool fails its tests; elsewhere they are skipped with an installation
-hint. `.ci/run` installs all tools: most are Python packages of the group `deploy`, and promtool and systemd-analyze
+hint. `.ci/run` installs all tools: most are Python packages of the group `deploy`, and Prometheus and systemd-analyze
 come from Debian.
 """
 
@@ -22,6 +22,7 @@ SECONDS_MAX: Final = 50
 """For one run of a tool. Each needs a second or two; a machine with two busy cores more."""
 
 _WHENCE: Final = {
+    "prometheus": "tools/install/get_promtool.sh puts Debian's into .venv",
     "promtool": "tools/install/get_promtool.sh puts Debian's into .venv",
     "systemd-analyze": "it comes with systemd",
 }

@@ -23,7 +23,7 @@ def blocks(language: str) -> list[str]:
 
 
 def test_documented_secure_config_loads_and_grants_stated_rights(tmp_path: Path) -> None:
-    (access,) = blocks("yaml")
+    (access,) = [each for each in blocks("yaml") if each.startswith("access:")]
     example = (ROOT / "deploy/systemd/cluster.yml").read_text()
     path = tmp_path / "cluster.yml"
     path.write_text(example.partition("\naccess:")[0] + access)
