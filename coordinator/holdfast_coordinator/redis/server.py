@@ -13,7 +13,8 @@ from holdfast.table.operations import RenewSession
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.table.table import remaining_lease_ms
 from holdfast_coordinator.config.listening import explain_listen_error
-from holdfast_coordinator.http.server import connections
+from holdfast_coordinator.http.server.connection_limits import normalize_peer_address
+from holdfast_coordinator.http.server.listener import ConnectionListener
 from holdfast_coordinator.redis.connection import CommandDispatcher
 from holdfast_coordinator.redis.databases import DatabaseMode
 from holdfast_coordinator.redis.handshake import ClientConnectionState
@@ -59,7 +60,7 @@ class RedisServer:
         self._client_ids = itertools.count(1)
         self._streams: set[RedisConnectionProtocol] = set()
         self._renewal_task = asyncio.create_task(run_renewal_loop(context.node))
-        self.listener: connections.ConnectionListener | None = None
+        self.listener: ConnectionListener | None = None
         self.port = 0
         access.on_replaced(self._apply_access)
 
@@ -67,7 +68,7 @@ class RedisServer:
         self, http: HttpServer, host: str, port: int, certificate: ReloadingServerTlsContext | None
     ) -> None:
         """Start listening on `host` and `port`, or raise `OSError`."""
-        self.listener = connections.ConnectionListener(
+        self.listener = ConnectionListener(
             http.connection_limiter, self._create_stream, certificate, http.handshake_scheduler
         )
         await self.listener.open(host, port, BACKLOG)
@@ -92,14 +93,14 @@ class RedisServer:
         for stream in tuple(self._streams):
             stream.apply_access(registry)
 
-    def _create_stream(self) -> connections.SlotHoldingProtocol:
+    def _create_stream(self) -> RedisConnectionProtocol:
         return RedisConnectionProtocol(self._create_dispatcher)
 
     def _create_dispatcher(self, stream: RedisConnectionProtocol) -> CommandDispatcher:
         self._streams.add(stream)
         stream.disconnected.add_done_callback(lambda _: self._streams.discard(stream))
         certificate = stream.transport.get_extra_info("peercert")
-        peer = connections.normalize_peer_address(stream.transport.get_extra_info("peername"))
+        peer = normalize_peer_address(stream.transport.get_extra_info("peername"))
         number = next(self._client_ids)
         return CommandDispatcher(
             self._context,

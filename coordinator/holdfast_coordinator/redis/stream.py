@@ -13,7 +13,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.protocol.wrong_port import wrong_port_response
-from holdfast_coordinator.http.server.connections import SlotHoldingProtocol
+from holdfast_coordinator.http.server.connection_limits import SlotHoldingProtocol
 from holdfast_coordinator.redis import protocol
 
 if TYPE_CHECKING:

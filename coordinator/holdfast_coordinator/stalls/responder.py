@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import socket
     from collections.abc import Callable
 
-    from holdfast_coordinator.http.server.connections import ConnectionListener
+    from holdfast_coordinator.http.server.listener import ConnectionListener
 
 CONNECTIONS_MAX: Final = 64
 """Connections that one port refuses at a time, out of the node's reserved descriptors; others wait in the accept queue."""

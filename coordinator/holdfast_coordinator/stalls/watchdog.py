@@ -18,7 +18,7 @@ from holdfast_coordinator.stalls.responder import (
 )
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.http.server.connections import ConnectionListener
+    from holdfast_coordinator.http.server.listener import ConnectionListener
 
 log = structlog.get_logger("holdfast.stalls")
 

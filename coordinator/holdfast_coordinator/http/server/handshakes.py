@@ -53,10 +53,11 @@ async def accept_tls(
     protocol: asyncio.Protocol,
     load_context: Callable[[], ssl.SSLContext],
     scheduler: HandshakeScheduler,
-) -> None:
-    """Complete the TLS handshake on `raw`, and connect `protocol` to it.
+) -> asyncio.Transport:
+    """Complete the TLS handshake on `raw`, connect `protocol` to it, and return the transport of the socket.
 
     `load_context` is called when the handshake starts, so that a client that has waited gets the current certificate.
+    The returned transport can always be aborted, unlike the protocol's, which forgets its socket when it is closed twice.
 
     Raises:
         OSError: The handshake failed, timed out or was abandoned. The socket is closed, as it is after a cancellation.
@@ -71,8 +72,9 @@ async def accept_tls(
         raw.close()
         raise
     gate = _HandshakeGate(scheduler)
-    await asyncio.get_running_loop().connect_accepted_socket(lambda: gate, raw)
+    transport, _ = await asyncio.get_running_loop().connect_accepted_socket(lambda: gate, raw)
     await gate.run_handshake(context, protocol)
+    return transport
 
 
 async def _peek_first_bytes(raw: socket.socket) -> bytes:

@@ -20,7 +20,7 @@ import aiohappyeyeballs
 from aiohttp import connector
 
 from holdfast_coordinator.http import Metrics, start_http
-from holdfast_coordinator.http.server import connections, problem_responses
+from holdfast_coordinator.http.server import app, connection_limits, problem_responses
 from holdfast_jepsen.sim.net.addresses import HTTP_PORT, host_of
 from holdfast_jepsen.sim.node.watchdog import Watchdog
 from holdfast_jepsen.sim.world import Actor
@@ -71,7 +71,7 @@ class HttpPort:
             new_session=lambda: server.new_id(SESSION_ID_BYTES),
             console=False,
         )
-        listener = mock.patch.object(connections, "ConnectionListener", self._create_listener)
+        listener = mock.patch.object(app, "ConnectionListener", self._create_listener)
         with listener, contextlib.suppress(StopIteration):
             starting.send(None)
             raise AssertionError("start_http was suspended; the simulator expects it to finish")
@@ -87,8 +87,8 @@ class HttpPort:
 
     def _create_listener(
         self,
-        limiter: connections.ConnectionLimiter,
-        factory: Callable[[], connections.SlotHoldingProtocol],
+        limiter: connection_limits.ConnectionLimiter,
+        factory: Callable[[], connection_limits.SlotHoldingProtocol],
         *_: Any,
     ) -> Any:
         def accept(socket: Socket) -> None:

@@ -16,7 +16,10 @@ import trustme
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.http.server import app, connections, handshakes
-from holdfast_coordinator.http.server.connections import ConnectionLimiter, normalize_peer_address
+from holdfast_coordinator.http.server.connection_limits import (
+    ConnectionLimiter,
+    normalize_peer_address,
+)
 from holdfast_coordinator.process import descriptors
 from holdfast_coordinator.process.server_certificates import (
     HttpsCertificateFiles,
