@@ -131,7 +131,10 @@ class HttpLimits:
     packet.
     """
     connections_max: int = 20_000
-    """Maximum connections per node. Each needs about 10 KiB and a file descriptor; a node with too few lowers the limit."""
+    """Maximum connections per node. Each needs about 60 KiB with TLS, or 20 KiB without.
+
+    Each also needs a file descriptor; a node with too few lowers the limit. A full node still serves probes, metrics and `doctor`.
+    """
     connections_per_peer_max: int = 5_000
     """Maximum connections from one IPv4 address or IPv6 /64 network.
 
