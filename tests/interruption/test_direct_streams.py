@@ -363,6 +363,26 @@ def test_a_stream_that_cannot_be_opened_is_tried_again_with_backoff(hf, monkeypa
     cycle(hf, "k")
 
 
+def test_thread_shares_the_loops_stream_while_another_thread_opens_its_own(hf, monkeypatch):
+    has_begun, may_go_on, connect = threading.Event(), threading.Event(), direct_stream._connect
+    handshakes = []
+
+    def connect_slowly(*arguments):
+        handshakes.append(threading.current_thread())
+        has_begun.set()
+        assert may_go_on.wait(PATIENCE_SECONDS)
+        return connect(*arguments)
+
+    monkeypatch.setattr(direct_stream, "_connect", connect_slowly)
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(cycle, hf, "first")
+        assert has_begun.wait(PATIENCE_SECONDS)
+        pool.submit(cycle, hf, "second").result(PATIENCE_SECONDS)
+        assert len(handshakes) == 1
+        may_go_on.set()
+        first.result(PATIENCE_SECONDS)
+
+
 def test_per_thread_connections_are_limited_in_number_and_close_when_threads_exit(hf, monkeypatch):
     monkeypatch.setattr(thread_streams, "STREAMS_MAX", 3)
     closers, together, exchange = {}, threading.Barrier(6), DirectStream.exchange

@@ -2,6 +2,7 @@
 
 * A thread gets a stream only while it makes calls frequently, so an idle worker costs a node one connection.
 * A stream is valid while the event loop keeps its own connection. It therefore follows each failover and change of leader.
+* One thread at a time opens a stream, so a failover does not begin a handshake for each thread at once.
 * A stream in use is out of its slot, so a signal handler that interrupts the call cannot use it too.
 * Greenlets get none. There may be thousands of them, and a signal handler in gevent's hub cannot wait for a socket.
 """
@@ -72,6 +73,7 @@ class ThreadStreams:
         self._local = threading.local()
         self._entitled: weakref.WeakSet[StreamSlot] = weakref.WeakSet()
         """The slots of the living threads that may have a stream."""
+        self._is_opening = False
         self._retry_at = -math.inf
         self._retry_seconds = RETRY_SECONDS_MIN
 
@@ -90,8 +92,14 @@ class ThreadStreams:
         slot.last_call_at = now
         if parent is None or slot.calls <= CALLS_BEFORE_OPENING or not self._may_open(slot, now):
             return None
+        if self._is_opening:
+            return None
         slot.calls = 0
-        stream = self._open_stream(parent, now)
+        try:
+            self._is_opening = True
+            stream = self._open_stream(parent, now)
+        finally:
+            self._is_opening = False
         return None if stream is None else (slot, stream)
 
     def close(self) -> None:

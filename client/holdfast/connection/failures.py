@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Final
 
@@ -39,6 +40,8 @@ class RetryState:
 
     is_budgeted: bool = False
     """Whether the next hedge or retry needs the client's `RepeatBudget`."""
+    at_risk_at: float = -math.inf
+    """For a renewal, the time at which its lease is at risk."""
     tries: int = 0
     hedges: int = 0
     may_have_acted: bool = False

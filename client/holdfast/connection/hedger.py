@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.hedging import (
-    FIRST_ROUND_MIN,
     HEDGE_DELAY_SECONDS,
     HEDGE_DELAY_SECONDS_MAX,
     LATENCY_FACTOR,
@@ -126,7 +125,7 @@ class Hedger:
         """Wait for the outcome of a queued acquire. Return None if the request should be sent again, or the session has ended."""
         transport, number = self._get_transport(), tries.state.tries
         has_stream = tries.endpoint in (getattr(transport, "connections", None) or ())
-        if not has_stream and len(self._endpoints) < FIRST_ROUND_MIN:
+        if not has_stream and self._endpoints.may_hide_nodes:
             # A proxy gives the probe to any node, which says nothing about the one that has the acquire.
             delay = self.policy.blind_resend_delay(number, self._clock.now())
             resend_seconds = min(delay, resend_seconds)
@@ -166,12 +165,15 @@ class Hedger:
         self._get_transport().distrust_connection(endpoint, since)
 
     def record_response(self, request: Request, response: Response) -> None:
-        """Update the hedging delay from the latency of `response`, and switch nodes if a follower is persistently slow."""
+        """Update the hedging delay from the latency of `response`, and switch nodes if a follower keeps delaying calls."""
         now, endpoint, policy = self._clock.now(), response.endpoint, self.policy
         policy.record_response(now)
         if not is_session_request(request):
             return
-        policy.record_latency(response.sent_at, now, is_renewal=type(request) is RenewBody)
+        is_renewal = type(request) is RenewBody
+        policy.record_latency(response.sent_at, now, is_renewal=is_renewal)
+        if is_renewal:
+            return  # it delays no caller, and a fleet that left a slow cluster's nodes would slow them further
         if endpoint != self._endpoints.leader and policy.try_leave_slow_node(now):
             self._endpoints.fail_over_from(endpoint)
             self.distrust_connection(endpoint, now)
@@ -183,5 +185,8 @@ class Hedger:
             self.policy.forget_slow_responses()
 
     def _delay(self, tries: OpenTries) -> float:
-        hedges = tries.state.hedges
-        return self.policy.delay_after(hedges, len(self._endpoints), self._clock.now())
+        state = tries.state
+        margin = state.at_risk_at - tries.sent_at
+        return self.policy.delay_after(
+            state.hedges, len(self._endpoints), self._clock.now(), margin
+        )

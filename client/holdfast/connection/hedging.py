@@ -1,9 +1,10 @@
 """The policy for hedging: when to send an unanswered request to another node while its earlier tries stay open.
 
 A node without power, or without its peers, neither responds nor closes the connection. An overloaded cluster looks the same
-at first, and hedging must not multiply its load. Two rules prevent that:
+at first, and hedging must not multiply its load. Three rules prevent that:
 
 * The hedging delay grows with the observed latency, so a cluster that is steadily slow gets no duplicates.
+* A renewal waits longer while its lease has a wide margin. No caller waits for it, and every client of a fleet sends one.
 * Only the first hedge of a request is unconditional. While nothing responds, one request of the client at a time tries
   further nodes. The other requests switch nodes when that request succeeds.
 
@@ -24,6 +25,12 @@ LATENCY_FACTOR: Final = 2.0
 """The hedge delay as a multiple of the latency of a slow response."""
 LATENCY_MEMORY_SECONDS: Final = 5.0
 """How long a slow response lengthens the delay. It exceeds the default renewal interval, so an idle client remembers too."""
+MARGIN_FRACTION: Final = 1 / 3
+"""The part of the time until its lease is at risk that a renewal waits before a hedge.
+
+With a TTL of 10 s the hedges follow after 1.1, 1.8 and 2.3 s, and the lease is at risk after 3.2 s. With a TTL of 3 s or less,
+the usual delay is longer than this part.
+"""
 SLOW_RESPONSES_MIN: Final = 2
 """The number of consecutive slow responses after which the hedge delay grows and the client tries another node."""
 LEAVE_INTERVAL_SECONDS: Final = 10.0
@@ -83,10 +90,14 @@ class HedgePolicy:
         """Return the seconds without a response after which a node counts as silent."""
         return self._slow_delay if now < self._slow_until else HEDGE_DELAY_SECONDS
 
-    def delay_after(self, hedges: int, endpoints: int, now: float) -> float:
-        """Return the delay before the next hedge of a request that was hedged `hedges` times."""
+    def delay_after(self, hedges: int, endpoints: int, now: float, margin: float = 0.0) -> float:
+        """Return the delay before the next hedge of a request that was hedged `hedges` times.
+
+        For a renewal, `margin` is the seconds from its last try until its lease is at risk.
+        """
+        delay = max(self.delay(now), margin * MARGIN_FRACTION)
         is_first_round = hedges + 1 < max(endpoints, FIRST_ROUND_MIN)
-        return self.delay(now) if is_first_round else max(self.delay(now), REPEAT_SECONDS)
+        return delay if is_first_round else max(delay, REPEAT_SECONDS)
 
     def blind_resend_delay(self, tries: int, now: float) -> float:
         """Return the delay before resending a waiting acquire whose node cannot be probed. The delay grows exponentially."""

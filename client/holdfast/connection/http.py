@@ -22,6 +22,7 @@ from holdfast.connection import connect_errors
 from holdfast.connection.credentials import build_authorization
 from holdfast.connection.error_responses import error_from_response, response_from_http
 from holdfast.connection.leader_endpoint import LeaderTracker
+from holdfast.connection.rebalancing import Rebalancer
 from holdfast.connection.resolver import Resolver
 from holdfast.connection.sse_feed import SseFeed
 from holdfast.connection.transport import Encoding, NoResponse, NotSent, Response
@@ -103,6 +104,7 @@ class HttpTransport:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
         self._leader_tracker = LeaderTracker(clock, self.confirm_leader, lambda _: None)
+        self._rebalancer = Rebalancer(clock, self.confirm_member, lambda _: None)
         self.on_leader: Callable[[str], None] = self._leader_tracker.suggest_leader
         """A callback that gets the leader's URL from each response that names it."""
         self.refresh_headers()
@@ -155,16 +157,23 @@ class HttpTransport:
         return await self.send_once(endpoint, request, seconds=seconds)  # with the file's new token
 
     def track_leader(self, endpoints: Endpoints) -> None:
-        """Start redirecting `endpoints` to the leader that the responses name."""
+        """Start redirecting `endpoints` to the leader that the responses name while it is busy, and otherwise to its home."""
         self._leader_tracker.track_leader(endpoints)
+        self._rebalancer.rebalance(endpoints)
 
     async def confirm_leader(self, endpoint: str) -> bool:
         """Return whether the node at `endpoint` accepts the client's credential and says that it leads. Raise like `send_once`."""
+        status = await self._read_status(endpoint)
+        return status is not None and status.leader == status.node
+
+    async def confirm_member(self, endpoint: str) -> bool:
+        """Return whether the node at `endpoint` accepts the client's credential and knows a leader. Raise like `send_once`."""
+        status = await self._read_status(endpoint)
+        return status is not None and status.leader is not None
+
+    async def _read_status(self, endpoint: str) -> ClusterView | None:
         response = await self.send_once(endpoint, StatusBody(), seconds=CONNECT_SECONDS_MAX)
-        if response.code is not None:
-            return False
-        status = decode_response(response.body, ClusterView)
-        return status.leader == status.node
+        return None if response.code is not None else decode_response(response.body, ClusterView)
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
         """Return whether the endpoint passes a health check within `seconds`."""
@@ -254,6 +263,7 @@ class HttpTransport:
         self.close_sockets_of_closed_loop()
         try:
             await self._leader_tracker.aclose()
+            await self._rebalancer.aclose()
         finally:
             for session in self._sessions.values():
                 await session.close()

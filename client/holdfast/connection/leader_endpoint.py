@@ -1,7 +1,9 @@
-"""Switching of a client to the leader's endpoint, which saves the forwarding hop.
+"""Switching of a busy client to the leader's endpoint, which saves the forwarding hop.
 
 A follower names the leader on the stream, and in a header of its HTTP responses.
 
+* Only a busy client switches (`activity.py`). If a whole fleet sat on the leader, it would reconnect at once when the leader
+  fails, and once more to reach the next one.
 * A switch loses no response. The client first reaches the leader, and requests at the old endpoint finish there. If the leader
   is unreachable, the client stays. It retries later, but without a stream only after a further response has named that leader.
 * Switches are rate-limited and jittered, so clients do not all reconnect at once.
@@ -12,6 +14,8 @@ A follower names the leader on the stream, and in a header of its HTTP responses
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from contextvars import Context
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.transport import NoResponse, NotSent
@@ -34,7 +38,7 @@ SWITCH_JITTER_SECONDS: Final = 0.5
 
 
 class LeaderTracker:
-    """Tracks the reported leader and switches one client to its endpoint.
+    """Tracks the reported leader and switches one client to its endpoint while that client is busy.
 
     `try_leader` connects to an endpoint and returns whether the client can switch to it. `on_switched` gets the previous endpoint.
     """
@@ -49,6 +53,8 @@ class LeaderTracker:
         self._try_leader = try_leader
         self._on_switched = on_switched
         self._endpoints: Endpoints | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop on which a leader was reported."""
         self._leader = ""
         self._is_one_try = False
         self._not_before = 0.0
@@ -61,10 +67,12 @@ class LeaderTracker:
         """Start redirecting `endpoints` to the leader."""
         self._endpoints = endpoints
         endpoints.on_overloaded = self._switch_if_needed
+        endpoints.activity.on_busy = self._switch_soon
 
     def set_leader(self, leader: str) -> None:
         """Record the leader's address as reported on a stream, which also reports each change."""
         self._leader, self._is_one_try = leader, False
+        self._loop = asyncio.get_running_loop()
         if self._endpoints is not None:
             self._endpoints.set_leader(leader)
         self._switch_if_needed()
@@ -85,28 +93,28 @@ class LeaderTracker:
         self._endpoints = None
         await stop_tasks(self._switch_task)
 
+    def _switch_soon(self) -> None:
+        """Let the event loop decide on a switch. Any thread may call this."""
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop has closed, and its connections too
+                self._loop.call_soon_threadsafe(self._switch_if_needed, context=Context())
+
     def _switch_if_needed(self) -> None:
-        """Start a background switch if the leader is at another known endpoint."""
+        """Start a background switch if the client is busy, and the leader is at another known endpoint."""
         endpoints = self._endpoints
-        if (
-            endpoints is not None
-            and self._switch_task is None
-            and self._is_leader_elsewhere(endpoints)
-        ):
+        if endpoints is not None and self._switch_task is None and self._should_switch(endpoints):
             self._switch_task = start_task(self._switch_to_leader(endpoints), "move to the leader")
             self._switch_task.add_done_callback(self._on_switch_done)
 
-    def _is_leader_elsewhere(self, endpoints: Endpoints) -> bool:
-        if self._leader == endpoints.current or self._leader not in endpoints.all:
-            return False
-        return self._leader.startswith("https:") or not endpoints.current.startswith("https:")
+    def _should_switch(self, endpoints: Endpoints) -> bool:
+        return endpoints.may_move_to(self._leader) and endpoints.activity.is_busy(self._clock.now())
 
     def _may_switch_early(self, leader: str, at: float) -> bool:
         return leader != self._last_target and at >= self._early_switch_at
 
     async def _switch_to_leader(self, endpoints: Endpoints) -> None:
-        """Retry switching until the client uses the leader's endpoint or that endpoint is unknown."""
-        while self._is_leader_elsewhere(endpoints):
+        """Retry switching until the client uses the leader's endpoint, that endpoint is unknown, or the client is quiet."""
+        while self._should_switch(endpoints):
             leader = self._leader
             at = self._clock.now() + endpoints.draw() * SWITCH_JITTER_SECONDS
             is_early = at < self._not_before and self._may_switch_early(leader, at)

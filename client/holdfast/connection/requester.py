@@ -217,6 +217,7 @@ class Requester:
         self, entry: Entry, response: Entry, keys: tuple[str, ...], sent_at: float, endpoint: str
     ) -> GrantResponse | Response | FailedTry:
         """Decode the `response` to the first try of `entry`, on any stream. Only an acquire has `keys`. Thread-safe."""
+        self.endpoints.activity.record_call(sent_at)
         if self.hedger.policy.slow_responses:
             self.hedger.record_fast_path_result(response, sent_at)
         if keys:
@@ -245,6 +246,7 @@ class Requester:
         ended: asyncio.Future[str] | None = None,
         first: FirstTry | None = None,
         has_place: bool = True,
+        at_risk_at: float = -math.inf,
     ) -> FinalResponse:
         """Retry a request until it has a definite response.
 
@@ -257,17 +259,22 @@ class Requester:
             first: A try already made on the fast path.
             has_place: Whether the caller has a place to leave while a key of the request is crowded. Only a request that
                 names a key needs to say so.
+            at_risk_at: For a renewal, the time at which its lease is at risk. Its hedges wait longer while that is far off.
 
         Raises:
             Unreachable: No try took effect.
             UnknownOutcome: A try may have taken effect.
         """
-        state = RetryState(is_budgeted=not isinstance(request, LEASE_REQUESTS))
+        state = RetryState(
+            is_budgeted=not isinstance(request, LEASE_REQUESTS), at_risk_at=at_risk_at
+        )
         tries = OpenTries(self.clock, state)
         crowded = CrowdedKeyBackoff(
             self.admission, self.clock, self.draw, tries, has_place=has_place
         )
         began_at = getattr(first, "sent_at", self.clock.now())
+        if state.is_budgeted:
+            self._count_call(first)
         tries.sent_at = began_at
         if isinstance(first, UnansweredTry):
             self._count_unanswered_try(tries, first)
@@ -298,6 +305,11 @@ class Requester:
         finally:
             crowded.end()
             tries.cancel_all()
+
+    def _count_call(self, first: FirstTry | None) -> None:
+        """Count a call towards the client's activity, unless the fast path has done so when it decoded the `first` response."""
+        if not isinstance(first, Response):
+            self.endpoints.activity.record_call(self.clock.now())
 
     def _count_unanswered_try(self, tries: OpenTries, first: UnansweredTry) -> None:
         """Count a blocking caller's try, whose response nobody will read. If it is overdue, the next try is its hedge."""
@@ -359,6 +371,7 @@ class Requester:
         crowded = CrowdedKeyBackoff(self.admission, self.clock, self.draw, tries, has_place=False)
         tries.sent_at = self.clock.now()
         endpoint = self.endpoints.current
+        self._count_call(first)
         if isinstance(first, UnansweredTry):
             state.tries = 1
             state.may_have_acted = True

@@ -119,7 +119,7 @@ class LeaderAwareTransport(Protocol):
     """A transport that learns the leader's address and can redirect the client there."""
 
     def track_leader(self, endpoints: Endpoints) -> None:
-        """Let the transport switch the current endpoint of `endpoints` to the leader."""
+        """Let the transport switch the current endpoint of `endpoints` to the leader while it is busy, and otherwise back home."""
 
 
 @runtime_checkable

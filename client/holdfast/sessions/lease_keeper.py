@@ -211,6 +211,7 @@ class LeaseKeeper:
                     give_up_at=math.inf,
                     try_seconds=self._try_seconds,
                     on_failure=self._record_renewal_failure,
+                    at_risk_at=lease.warning_due_at(),
                 )
             except HoldfastError as error:  # not expected: the monitor cancels the retries
                 self._requester.warnings.warn(RENEWAL_FAILED_MESSAGE, error)
@@ -248,7 +249,10 @@ class LeaseKeeper:
         give_up_at = self._clock.now() + seconds
         try:
             final = await self._requester.send_and_retry(
-                request, give_up_at=give_up_at, try_seconds=seconds
+                request,
+                give_up_at=give_up_at,
+                try_seconds=seconds,
+                at_risk_at=self.lease.warning_due_at(),
             )
         except HoldfastError as error:
             log.debug(RENEWAL_FAILED_MESSAGE, error)

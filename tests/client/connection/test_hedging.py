@@ -15,6 +15,8 @@ from holdfast.connection.retry import REPEATS_BURST, REPEATS_PER_SECOND
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import RenewBody, StatusBody
+from holdfast.sessions.lease import RENEW_FRACTION, RISK_FRACTION, Lease
+from holdfast.sessions.lease_keeper import RENEW_TRY_FRACTION, RENEW_TRY_SECONDS_MAX
 from holdfast.testing.clock import VirtualClock, VirtualTime
 
 pytestmark = pytest.mark.slow
@@ -147,8 +149,45 @@ async def test_client_switches_away_from_a_slow_node_unless_it_is_the_leader():
         network = Network(a=0.3, b=0.01)
         network.endpoints.leader = leader
         for _ in endpoints:
-            await network.run(network.renew())
+            await network.run(*release_many(network, 1))
         assert network.sent == list(endpoints)
+
+
+async def test_slow_renewals_alone_do_not_make_a_client_leave_its_node():
+    network = Network(a=0.3, b=0.01)
+    for _ in range(4):
+        await network.run(network.renew())
+    assert (network.sent, network.distrusted) == (["a"] * 4, [])
+
+
+def renew_lease(network, ttl, *, knows_margin=True):
+    """Renew as a lease keeper does, at the time when the renewal is due."""
+    lease = Lease.for_new_session(ttl, network.clock.now() - ttl * RENEW_FRACTION, ttl)
+    return network.requester.send_and_retry(
+        RENEWAL,
+        give_up_at=math.inf,
+        try_seconds=min(ttl * RENEW_TRY_FRACTION, RENEW_TRY_SECONDS_MAX),
+        at_risk_at=lease.warning_due_at() if knows_margin else -math.inf,
+    )
+
+
+async def test_renewal_with_the_default_ttl_is_not_hedged_during_an_election():
+    network = Network(a=1.0, b=1.0, c=1.0)
+    await network.run(renew_lease(network, 10.0))
+    assert network.sent == ["a"]
+
+
+@pytest.mark.parametrize("ttl", [1.0, 2.0, 3.0, 4.0, 5.0, 10.0, 30.0, 3600.0])
+@pytest.mark.parametrize("silent", [1, 2, 3])
+async def test_renewal_passes_silent_nodes_before_its_lease_is_at_risk_or_as_fast_as_without_a_margin(
+    ttl, silent
+):
+    latencies = {name: SILENT if n < silent else 0.0 for n, name in enumerate("abcdefg")}
+    patient, hasty = Network(**latencies), Network(**latencies)
+    await patient.run(renew_lease(patient, ttl))
+    await hasty.run(renew_lease(hasty, ttl, knows_margin=False))
+    until_risk = ttl * (1 - RENEW_FRACTION - RISK_FRACTION)
+    assert patient.elapsed <= max(until_risk, hasty.elapsed)
 
 
 async def test_fast_response_resets_raised_hedge_delay():

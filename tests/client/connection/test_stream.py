@@ -25,6 +25,7 @@ from holdfast.protocol.requests import Request
 from holdfast.protocol.stream_entries import RenewSessionEntry
 from holdfast.runtime.clock import BootClock
 from holdfast_jepsen.raw_calls import build_request
+from kit.activity import make_busy
 from kit.waiting import until
 
 if TYPE_CHECKING:
@@ -632,11 +633,11 @@ async def test_bearer_token_is_sent_in_handshake(serve):
 
 @pytest.fixture
 def endpoints(transport, monkeypatch) -> Callable[..., Endpoints]:
-    """Return a function that creates an `Endpoints` list in which the transport follows the leader without delay."""
+    """Return a function that creates a busy client's `Endpoints`, in which the transport follows the leader without delay."""
     monkeypatch.setattr(leader_endpoint, "SWITCH_INTERVAL_SECONDS", 0.01)
 
     def steered(*urls: str) -> Endpoints:
-        made = Endpoints(urls, lambda: 0.0)
+        made = make_busy(Endpoints(urls, lambda: 0.0))
         transport.track_leader(made)
         return made
 
@@ -687,7 +688,7 @@ async def test_client_renews_session_immediately_after_switching_to_leader(serve
 
     node, leader = await serve(Node(answer=answer)), await serve(Node(answer=answer))
     async with holdfast.connect([node.url, leader.url], ttl=3_600.0) as hf:
-        hf._requester.endpoints.switch_to(node.url)
+        make_busy(hf._requester.endpoints).switch_to(node.url)
         with pytest.raises(holdfast.LockLost):
             async with hf.lock("k"):
                 await lose()
@@ -795,7 +796,7 @@ async def test_endpoint_switches_are_rate_limited_when_leader_hints_conflict(clo
 
     It may switch twice without delay, and after that only once every ten seconds.
     """
-    chosen = Endpoints(("a", "b"), lambda: 0.0)
+    chosen = make_busy(Endpoints(("a", "b"), lambda: 0.0))
     left: list[str] = []
 
     async def opened(endpoint: str) -> bool:
@@ -827,7 +828,7 @@ class Opening:
 
 @pytest.fixture
 async def opening(clock) -> AsyncIterator[tuple[Opening, leader_endpoint.LeaderTracker, Endpoints]]:
-    chosen, one = Endpoints(("a", "b", "c"), lambda: 0.0), Opening()
+    chosen, one = make_busy(Endpoints(("a", "b", "c"), lambda: 0.0)), Opening()
     made = leader_endpoint.LeaderTracker(clock, one.at, one.left.append)
     made.track_leader(chosen)
     yield one, made, chosen

@@ -86,6 +86,10 @@ class StreamConnection:
         self._on_session_push = on_session_push
         self._on_leader = on_leader
         self._on_members = on_members
+        self.node: str = ""
+        """The name of the node at the other end."""
+        self.named_leader: str = ""
+        """The name of the leader that the node has last reported. The leader itself reports none."""
         self._is_retired = False
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self._pack: Callable[[Entry], bytes] = msgspec.msgpack.Encoder().encode
@@ -110,6 +114,7 @@ class StreamConnection:
         self._timer_at = math.inf
         self._last_received_at = self._last_success_at = clock.now()
         self._on_recovered: Callable[[], bool] | None = None
+        self._recovers_by_any_frame = False
         self._next_frame: asyncio.Future[None] | None = None
         """The future that the next received frame resolves, while a probe waits for one."""
         self._tasks: list[asyncio.Task[None]] = []
@@ -229,20 +234,32 @@ class StreamConnection:
         if self._next_frame is None:
             self._next_frame = self.loop.create_future()
         next_frame = self._next_frame
-        self.send_watch_message(UnwatchEntry(next(self._numbers)))
+        self._send_probe()
         await asyncio.wait({next_frame}, timeout=seconds)
         return next_frame.done()
+
+    def _send_probe(self) -> None:
+        self.send_watch_message(UnwatchEntry(next(self._numbers)))
+
+    def has_received_since(self, since: float) -> bool:
+        """Return whether the connection was opened, or delivered anything at all, after the given time."""
+        return self._last_received_at > since
 
     def has_succeeded_since(self, since: float) -> bool:
         """Return whether the connection was opened, or delivered a successful response, after the given time."""
         return self._last_success_at > since
 
-    def retire_unless_it_recovers(self, on_recovered: Callable[[], bool]) -> None:
+    def retire_unless_it_recovers(
+        self, on_recovered: Callable[[], bool], *, by_any_frame: bool
+    ) -> None:
         """Close the connection when idle, unless a response succeeds first and `on_recovered` takes it back into use.
 
-        Waiting acquires fail at once, because no probe would watch over them here. They keep their places when resent.
+        With `by_any_frame`, the node is probed, and any frame counts as a recovery. Waiting acquires fail at once, because no
+        probe would watch over them here. They keep their places when resent.
         """
-        self._on_recovered = on_recovered
+        self._on_recovered, self._recovers_by_any_frame = on_recovered, by_any_frame
+        if by_any_frame:
+            self._send_probe()
         for each in self._pending.values():
             if each.is_wait:
                 each.fail_with_no_response(f"{self.endpoint} stopped responding")
@@ -387,6 +404,7 @@ class StreamConnection:
         greeting = hello.greeting
         if (version := greeting.version) != stream_wire.STREAM_VERSION:
             raise ValueError(f"the node uses the unsupported stream protocol version {version!r}")
+        self.node = greeting.node
         self._window = greeting.window
         self._pending_max = max(1, self._window - WINDOW_RESERVE)
         self._outbox.operations_max = greeting.frame_operations_max
@@ -409,7 +427,9 @@ class StreamConnection:
         if self._next_frame is not None:
             self._next_frame.set_result(None)
             self._next_frame = None
-        if self._on_recovered is not None and self._last_success_at == now:
+        if self._on_recovered is not None and (
+            self._recovers_by_any_frame or self._last_success_at == now
+        ):
             self._is_retired, self._on_recovered = not self._on_recovered(), None
         self._on_calls_finished()
 
@@ -424,6 +444,7 @@ class StreamConnection:
         elif type(entry) is stream_entries.HoldsForcedEntry:
             self._on_session_push(entry.session, entry.tokens)
         elif type(entry) is stream_entries.LeaderEntry:
+            self.named_leader = entry.node
             self._on_leader(entry.address)
         elif type(entry) is stream_entries.MembersEntry:
             self._on_members(self.endpoint, entry.addresses)

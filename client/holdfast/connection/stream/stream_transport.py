@@ -3,11 +3,20 @@
 When a stream breaks, its requests raise `NoResponse`. The client retries them elsewhere under the same request ids, and
 watches resume after their last revision. If an old node or a proxy refuses the stream, HTTP is used and the stream is
 retried later. A stream that has fallen silent keeps its open requests, but gets no new ones.
+
+A TLS handshake costs a node as much as dozens of renewals, and the clients of a failed node all need one within seconds. If they
+answered a slow handshake with further ones, the remaining nodes would never catch up. So a client opens no needless connection:
+
+* All requests and probes for an endpoint wait for one handshake. It is abandoned once nobody needs it.
+* A stream to a node's own address is replaced only if it is silent, because the next one would reach the same node.
+
+Behind a proxy, a new connection is the only way past a frozen node, so there a hedge still opens one.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
@@ -16,6 +25,7 @@ from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.http import CONNECT_SECONDS_MAX, RESPONSE_BYTES_MAX
 from holdfast.connection.leader_endpoint import LeaderTracker
+from holdfast.connection.rebalancing import Rebalancer
 from holdfast.connection.stream.stream_connection import StreamConnection
 from holdfast.connection.stream.stream_feed import StreamFeed
 from holdfast.connection.stream.stream_frames import encode_request
@@ -58,12 +68,18 @@ class StreamTransport:
         self._retired: set[StreamConnection] = set()
         """The connections that take no new requests and close after their last response."""
         self._closing: set[asyncio.Task[None]] = set()
+        self._abandoned: set[asyncio.Task[StreamConnection | float]] = set()
+        """The handshakes that were cancelled, until they have closed their sockets."""
         self._opening: dict[str, asyncio.Task[StreamConnection | float]] = {}
         self._opening_since: dict[str, float] = {}
+        self._opening_waiters: Counter[asyncio.Task[StreamConnection | float]] = Counter()
         self._refused_until: dict[str, float] = {}
+        self._has_streamed = False
+        self._endpoints: Endpoints | None = None
         self._push_callbacks: dict[str, Callable[[tuple[int, ...] | None], None]] = {}
         self._is_closed = False
         self._leader_tracker = LeaderTracker(clock, self._try_leader, self._retire_if_no_watches)
+        self._rebalancer = Rebalancer(clock, self._try_home, self._retire_if_no_watches)
         plain.on_leader = self._set_leader_unless_streaming
 
     def send_once(
@@ -86,7 +102,11 @@ class StreamTransport:
     ) -> Response:
         """Open a stream to the endpoint and send one request, falling back to HTTP."""
         give_up_at = self._clock.now() + seconds
-        connection = await self._open_connection(endpoint, seconds)
+        try:
+            connection = await self._open_connection(endpoint, seconds)
+        except asyncio.CancelledError:  # usually because another node has answered the request
+            self._abandon_handshake_if_needless(endpoint)
+            raise
         seconds = max(0.0, give_up_at - self._clock.now())
         if connection is None:
             return await self._plain.send_once(endpoint, request, seconds=seconds)
@@ -95,17 +115,39 @@ class StreamTransport:
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
         """Return whether the endpoint responds within `seconds`, on its stream if it has one."""
         connection = self.connections.get(endpoint)
-        if connection is None:
-            return await self._plain.probe(endpoint, seconds=seconds)
-        return await connection.probe(seconds)
+        if connection is not None:
+            return await connection.probe(seconds)
+        if not self._may_bypass_handshake(endpoint):
+            try:
+                if await self._open_connection(endpoint, seconds) is not None:
+                    return True
+            except NotSent:
+                return False
+        return await self._plain.probe(endpoint, seconds=seconds)
 
     def distrust_connection(self, endpoint: str, since: float) -> None:
-        """Suspend the endpoint's stream if no request has succeeded on it after `since`. A later success reinstates the stream."""
+        """Suspend the endpoint's stream if no request has succeeded on it after `since`. A later success reinstates the stream.
+
+        At a node's own address, anything that the node sends counts as a success.
+        """
         connection = self.connections.get(endpoint)
-        if connection is not None and not connection.has_succeeded_since(since):
-            del self.connections[endpoint]
-            self._retired.add(connection)
-            connection.retire_unless_it_recovers(lambda: self._reinstate(endpoint, connection))
+        if connection is None or connection.has_succeeded_since(since):
+            return
+        is_direct = self._has_node_addresses()
+        if is_direct and connection.has_received_since(since):
+            return
+        del self.connections[endpoint]
+        self._retired.add(connection)
+        connection.retire_unless_it_recovers(
+            lambda: self._reinstate(endpoint, connection), by_any_frame=is_direct
+        )
+
+    def _has_node_addresses(self) -> bool:
+        """Return whether each endpoint is known to lead to one node only."""
+        endpoints = self._endpoints
+        return (
+            endpoints is not None and endpoints.has_node_addresses and not endpoints.may_hide_nodes
+        )
 
     def _reinstate(self, endpoint: str, connection: StreamConnection) -> bool:
         """Put a suspended stream back into use and return True, unless a newer stream to the endpoint is open or opening."""
@@ -135,7 +177,7 @@ class StreamTransport:
         try:
             await feed.start_watch(prefix, after, seconds)
         except Refused as refusal:
-            if refusal.code == Code.NO_LEADER:
+            if refusal.code == Code.NO_LEADER and not self._has_node_addresses():
                 # The endpoint may be a proxy, which gives a new connection to another node.
                 self.distrust_connection(endpoint, self._clock.now())
             raise
@@ -152,15 +194,18 @@ class StreamTransport:
         self._push_callbacks.pop(session, None)
 
     def track_leader(self, endpoints: Endpoints) -> None:
-        """Start redirecting `endpoints` to the leader that the nodes report."""
+        """Start redirecting `endpoints` to the leader that the nodes report while it is busy, and otherwise to its home."""
+        self._endpoints = endpoints
         self._leader_tracker.track_leader(endpoints)
+        self._rebalancer.rebalance(endpoints)
 
     async def aclose(self) -> None:
         """Close all streams and HTTP connections."""
         self._is_closed = True
         self._plain.close_sockets_of_closed_loop()  # first, because the next steps may need that loop
         await self._leader_tracker.aclose()
-        await stop_tasks(*self._opening.values())
+        await self._rebalancer.aclose()
+        await stop_tasks(*self._opening.values(), *self._abandoned)
         connections = [*self.connections.values(), *self._retired]
         try:
             await asyncio.gather(*(each.aclose() for each in connections), *self._closing)
@@ -178,7 +223,7 @@ class StreamTransport:
             opening = start_task(self._connect(endpoint), "stream")
             self._opening[endpoint], self._opening_since[endpoint] = opening, self._clock.now()
             opening.add_done_callback(lambda task: self._on_stream_open(endpoint, task))
-        elif self._clock.now() >= self._opening_since[endpoint] + HEDGE_DELAY_SECONDS:
+        elif self._may_bypass_handshake(endpoint) and self._is_handshake_overdue(endpoint):
             # A hedge must not wait for the same handshake, because a proxy may choose another node. The check keeps the
             # outcome definite if the address is silent. One request at a time goes this way, or a crowd of resent waiters
             # would each open a connection and starve the handshake.
@@ -186,22 +231,51 @@ class StreamTransport:
             await self._plain.require_reachable(endpoint, seconds)
             return None
         # A caller's cancellation or timeout must not cancel the shared handshake.
-        await asyncio.wait({opening}, timeout=seconds)
+        self._opening_waiters[opening] += 1
+        try:
+            await asyncio.wait({opening}, timeout=seconds)
+        finally:
+            self._opening_waiters -= Counter([opening])
         if not opening.done():
-            raise NotSent(f"{endpoint} cannot be reached in {seconds:.3g} s")
+            raise _build_timeout_error(endpoint, seconds)
         if opening.cancelled():
             raise ClientClosed("the client was closed")
         connection = opening.result()
         return None if isinstance(connection, float) else connection
 
+    def _may_bypass_handshake(self, endpoint: str) -> bool:
+        """Return whether a further connection may succeed where the pending one does not, as through a proxy."""
+        if self._endpoints is None or self._endpoints.may_hide_nodes:
+            return True
+        return endpoint in self._refused_until and not self._has_streamed
+
+    def _is_handshake_overdue(self, endpoint: str) -> bool:
+        return self._clock.now() >= self._opening_since[endpoint] + HEDGE_DELAY_SECONDS
+
+    def _abandon_handshake_if_needless(self, endpoint: str) -> None:
+        """Cancel the endpoint's handshake if nobody waits for it, and the client has a stream at its current endpoint.
+
+        Without such a stream the handshake goes on, or callers with little time would never get one.
+        """
+        opening = self._opening.get(endpoint)
+        if opening is None or opening in self._opening_waiters:
+            return
+        has_stream = self._endpoints is not None and self._endpoints.current in self.connections
+        if has_stream and opening.cancel():
+            del self._opening[endpoint]
+            self._abandoned.add(opening)
+            opening.add_done_callback(self._abandoned.discard)
+
     def _on_stream_open(self, endpoint: str, task: asyncio.Task[StreamConnection | float]) -> None:
-        self._opening.pop(endpoint, None)
+        if self._opening.get(endpoint) is task:
+            del self._opening[endpoint]
         if task.cancelled() or task.exception() is not None:
             return  # the waiting callers get the error from the task
         connection = task.result()
         if isinstance(connection, float):
             self._refused_until[endpoint] = self._clock.now() + connection
         elif not connection.is_closed:
+            self._has_streamed = True
             self.connections[endpoint] = connection
             connection.on_closed = lambda: self._on_closed(endpoint, connection)
 
@@ -220,6 +294,20 @@ class StreamTransport:
         if self.connections:
             return endpoint in self.connections
         return await self._plain.confirm_leader(endpoint)
+
+    async def _try_home(self, endpoint: str) -> bool:
+        """Return whether the node at `endpoint` responds and knows a leader, and open a stream there; may raise `NotSent`."""
+        connection = self.connections.get(endpoint) or await self._open_connection(
+            endpoint, CONNECT_SECONDS_MAX
+        )
+        if connection is None:
+            return not self.connections and await self._plain.confirm_member(endpoint)
+        probed_at = self._clock.now()
+        if not await connection.probe(CONNECT_SECONDS_MAX):
+            self.distrust_connection(endpoint, probed_at)
+            return False
+        is_leader = any(each.named_leader == connection.node for each in self.connections.values())
+        return is_leader or bool(connection.named_leader)
 
     def _retire_if_no_watches(self, endpoint: str) -> None:
         """Retire the connection to the previous endpoint, unless it still carries watches."""
@@ -265,8 +353,12 @@ class StreamTransport:
                 return connection
         except CONNECT_ERRORS as error:
             raise classify_connect_error(endpoint, error) from error
-        except TimeoutError:
-            # Either the host is down or a proxy swallowed the upgrade. An HTTP request distinguishes the two.
+        except TimeoutError as error:
+            # The host is down or busy, or a proxy has swallowed the upgrade. Only in the last case does plain HTTP help.
+            if not self._may_bypass_handshake(endpoint):
+                if self._has_streamed:
+                    raise _build_timeout_error(endpoint, CONNECT_SECONDS_MAX) from error
+                await self._plain.require_reachable(endpoint, CONNECT_SECONDS_MAX)
             log.info("opening a stream to %s timed out; falling back to plain HTTP", endpoint)
             return RETRY_AFTER_REFUSAL_SECONDS
         except (aiohttp.ClientError, OSError, ValueError, NoResponse) as error:
@@ -280,3 +372,7 @@ class StreamTransport:
         callback = self._push_callbacks.get(session)
         if callback is not None:
             callback(tokens)
+
+
+def _build_timeout_error(endpoint: str, seconds: float) -> NotSent:
+    return NotSent(f"{endpoint} cannot be reached in {seconds:.3g} s")

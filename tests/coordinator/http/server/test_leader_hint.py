@@ -16,6 +16,7 @@ from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import RenewBody
 from holdfast.runtime.clock import BootClock
 from holdfast_coordinator.http.server import connections
+from kit.activity import make_busy
 from kit.waiting import until
 
 from ..access import access_of, bearer, grant, identity
@@ -115,7 +116,7 @@ async def follow_hint(first, *others, kind="plain"):
 
     plain = Recording(clock=clock)
     transport = plain if kind == "plain" else StreamTransport(plain, clock)
-    endpoints = Endpoints((first, *others), lambda: 0.0)
+    endpoints = make_busy(Endpoints((first, *others), lambda: 0.0))
     transport.track_leader(endpoints)
     try:
         await transport.send_once(first, RENEWAL, seconds=50)
@@ -171,7 +172,7 @@ async def test_client_tries_only_a_leader_at_its_own_endpoints_and_keeps_tls(
         return True
 
     tracker = leader_endpoint.LeaderTracker(clock, try_leader, lambda _: None)
-    tracker.track_leader(Endpoints((current, "https://b", "http://b"), lambda: 0.0))
+    tracker.track_leader(make_busy(Endpoints((current, "https://b", "http://b"), lambda: 0.0)))
     before = asyncio.all_tasks()
     tracker.set_leader(leader)
     await asyncio.wait_for(asyncio.gather(*asyncio.all_tasks() - before), 50)
