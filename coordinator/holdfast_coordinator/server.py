@@ -21,10 +21,11 @@ import structlog
 from holdfast.runtime.boot_clock import boot_ns
 from holdfast.table.formats.levels import HIGHEST_LEVEL, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
-from holdfast_coordinator.config import Address, ClusterConfig
+from holdfast_coordinator.config import Address, ClusterConfig, NodeConfig
 from holdfast_coordinator.config.certificates import CertificateError, NotYetValidError
+from holdfast_coordinator.config.listening import advise_listening, is_address_absent
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
-from holdfast_coordinator.http.server.connections import ConnectionListener
+from holdfast_coordinator.http.server.listener import ConnectionListener
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.diagnostics.loss_log import LossLog
 from holdfast_coordinator.node.diagnostics.readiness import ReadinessLog, format_status_line
@@ -34,11 +35,10 @@ from holdfast_coordinator.node.initial_limits import InitialLimitsHost
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper, find_outdated_limits
 from holdfast_coordinator.node.node import Node, NodeHooks, explain_unsupported_entry
 from holdfast_coordinator.offline.bootstrap_check import explain_ignored_bootstrap
-from holdfast_coordinator.process import descriptors, logs
+from holdfast_coordinator.process import descriptors, logs, reachability
 from holdfast_coordinator.process.addresses import AddressBook
 from holdfast_coordinator.process.allocator import tune_allocator
 from holdfast_coordinator.process.gc_tuning import GcTuner
-from holdfast_coordinator.process.reachability import find_loopback_hostnames
 from holdfast_coordinator.process.reloading import ConfigReloader, log_config_warnings
 from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
 from holdfast_coordinator.process.service_manager import SystemdNotifier
@@ -130,9 +130,7 @@ async def _serve(
         log.warning("bootstrap_has_no_effect", node=name, reason=advice)
         bootstrap = False
     log_config_warnings(config)
-    for hidden in await find_loopback_hostnames(config.listening_node(name)):
-        why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
-        log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
+    await _log_unreachable_addresses(config, name)
     address = config.listening_node(name).http
     metrics = Metrics()
     metrics.quota_labels = config.quota_labels
@@ -188,7 +186,8 @@ async def _serve(
         if redis is not None:
             signs.shared_redis_databases = redis.list_shared_databases
     except (EngineFailure, HttpListenError, CertificateError, RedisListenError) as failure:
-        sys.stderr.write(f"holdfast: node {name} cannot start: {failure}\n")
+        reason_to_exit = await _explain_failed_start(failure, config.node(name))
+        sys.stderr.write(f"holdfast: node {name} cannot start: {reason_to_exit}\n")
         await node.stop()
         return choose_start_exit_code(failure)
     stop: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -232,6 +231,22 @@ async def _serve(
     await node.stop()
     log.info("stopped", node=name)
     return EXIT_OK if reason is None else EXIT_FAILED
+
+
+async def _log_unreachable_addresses(config: ClusterConfig, name: str) -> None:
+    listening = config.listening_node(name)
+    for hidden in await reachability.find_loopback_hostnames(listening):
+        why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
+        log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
+    if mismatch := await reachability.explain_wrong_family(config.node(name), listening):
+        log.warning("wrong_address_family", node=name, reason=mismatch)
+
+
+async def _explain_failed_start(failure: Exception, announced: NodeConfig) -> str:
+    """Return the message of `failure`. If the machine lacks an address, add where the node could listen instead."""
+    if not is_address_absent(failure.__cause__):
+        return str(failure)
+    return f"{failure}. {advise_listening(announced, await reachability.resolve_names(announced))}"
 
 
 async def _listen_on_loopback(
