@@ -6,18 +6,24 @@ A run of other code or on another kind of machine replaces them.
 
 from __future__ import annotations
 
+import datetime
 import hashlib
 import json
 import statistics
 from collections.abc import Sequence
 from itertools import chain
+from pathlib import Path
 from typing import Any, Final
 
-from measuring import FOLDER
+from measuring import FOLDER, machine_facts
 
 PATH = FOLDER / "results" / "published.json"
 MEASURED_FOLDERS: Final = ("bench", "client/holdfast", "coordinator")
-MEASURED_NODE_FILES: Final = ("client/typescript/src/**/*.ts", "bench/drivers/*.mjs")
+MEASURED_OTHER_FILES: Final = (
+    "client/typescript/src/**/*.ts",
+    "bench/drivers/*.mjs",
+    "bench/drivers/*.go",
+)
 MACHINE_FACTS: Final = ("cpu", "cores", "file_system", "python", "python_build")
 TOTALS: Final = ("rounds", "samples", "locks_lost", "locks_held")
 WORST_CASES: Final = ("max_ms", "stolen_cores", "other_cores")
@@ -40,6 +46,16 @@ def add_run(results: dict[str, Part]) -> None:
     PATH.write_text(json.dumps(runs, indent=1) + "\n")
 
 
+def collect_facts(directory: Path, *, is_quick: bool) -> Part:
+    """Return the facts about a run that begins now, with its data in `directory`."""
+    return {
+        "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
+        "quick": is_quick,
+        "code": digest_code(),
+        "machine": machine_facts(directory),
+    }
+
+
 def digest_code() -> str:
     """Return a digest of the product and the benchmark. Unlike the commit, it stays the same when figures are published."""
     digest = hashlib.sha256()
@@ -47,7 +63,7 @@ def digest_code() -> str:
         for path in sorted((FOLDER.parent / folder).rglob("*.py")):
             if not path.is_relative_to(FOLDER / "scratch"):
                 digest.update(path.read_bytes())
-    for pattern in MEASURED_NODE_FILES:
+    for pattern in MEASURED_OTHER_FILES:
         for path in sorted(FOLDER.parent.glob(pattern)):
             digest.update(path.read_bytes())
     return digest.hexdigest()
@@ -69,15 +85,15 @@ def combine(values: Sequence[Any], field: str = "") -> Any:
     """Combine the runs of a part, or their values of one field, into one value of the same shape.
 
     A figure becomes the median of the runs. Counts are added and worst cases are kept, because a median would hide a lost lock.
-    The rounds of all runs are joined in order, so that a ratio still compares rates of the same round. Labels and time series
-    are those of the first run.
+    The rounds of all runs are joined in order, so that a ratio still compares rates of the same round. So are the trials and
+    failures of fleets. Labels and time series are those of the first run.
     """
     first = values[0]
     if isinstance(first, dict):
         return {key: combine([each[key] for each in values if key in each], key) for key in first}
     if field == "rows":
         return [combine(rows) for rows in zip(*values, strict=True)]
-    if field == "rates":
+    if field in ("rates", "failures", "trials"):
         return list(chain.from_iterable(values))
     if field in TOTALS:
         return sum(values)

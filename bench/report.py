@@ -105,6 +105,16 @@ README_FAULTS: Final = {
 }
 HAND_OVER: Final = "three nodes beside etcd's lock, 8 processes on one key"
 
+RECONNECT_EVENTS: Final = {
+    "kill": "leader killed",
+    "step-down": "leader steps down",
+    "restart": "all nodes restart in turn",
+    "silence": "leader silent",
+}
+RECONNECT_TARGETS: Final = {"kill": 8, "step-down": 8, "restart": 6, "silence": 6}
+"""The least fleet, as a multiple of that of 0.7.0."""
+QUIET_ACQUIRES: Final = {"first": "the very first acquire", "rare": "a later, rare acquire"}
+
 
 def format_table(head: Sequence[str], rows: Iterable[Sequence[str]], labels: int = 1) -> str:
     """Format a table whose first `labels` columns are text, and whose others are figures."""
@@ -250,6 +260,13 @@ def render_typescript(part: Part) -> str:
 
 
 def render_baseline(part: Part) -> str:
+    if "rate" in part:
+        rows = [
+            [title, name, f"{each['p50_ms']:.2f}", f"{each['p99_ms']:.2f}", f"{each['samples']:,}"]
+            for title, row in part["comparisons"].items()
+            for name, each in row.items()
+        ]
+        return format_table(["load", "tree", "p50, ms", "p99, ms", "samples"], rows, labels=2)
     return render_pairs(part, ["workers", "baseline", "this tree"], "baseline", "this tree")
 
 
@@ -288,7 +305,7 @@ def render_failover(part: Part) -> str:
     rows = [
         [
             row["label"],
-            SYSTEMS[row["contender"]],
+            SYSTEMS.get(row["contender"], row["contender"]),
             f"{row['p50_ms']:,.0f} ({row['max_ms']:,.0f})",
             str(row["rounds"]),
             f"{row['grants_per_second']:,.0f}",
@@ -307,6 +324,60 @@ def render_failover(part: Part) -> str:
     return format_table(head, rows, labels=2)
 
 
+def format_fleet(fleet: Part) -> list[str]:
+    """Format the result of one search: the smallest failure, the largest fleet, its ratio and its handshakes."""
+    failure = min(fleet["failures"], key=lambda each: each["clients"], default=None)
+    bound = "" if failure else "at least "
+    return [
+        f"{failure['clients']:,}: {failure['why']}" if failure else "none",
+        f"{bound}{fleet['clients']:,.0f}" if fleet["clients"] else "none",
+        f"{bound}{fleet['to_baseline']:.1f}" if fleet.get("to_baseline") else "",
+        f"{fleet['handshakes_per_client']:.1f}" if "handshakes_per_client" in fleet else "",
+    ]
+
+
+def render_reconnect(part: Part) -> str:
+    baseline = part["versions"]["the baseline"]
+    titles = {"this-tree": "Holdfast", "baseline": f"Holdfast {baseline}", "etcd": "etcd"}
+    fleet_rows = [
+        [RECONNECT_EVENTS[event], title, *format_fleet(row[name])]
+        for event, row in part["fleets"].items()
+        for name, title in titles.items()
+        if name in row
+    ]
+    fleet_head = [
+        "event",
+        "service",
+        "smallest fleet that failed",
+        "largest fleet that passed",
+        f"to {baseline}",
+        "its handshakes for each client",
+    ]
+    cost = part["handshake"]
+    notes = [
+        "A new TLS connection costs a node {node_cpu_ms:.1f} ms of CPU time here,".format_map(cost),
+        "with {openssl} and a key exchange on {group}.".format_map(cost),
+        *(f"etcd was not measured, for lack of {why}." for why in part["missing"].values()),
+    ]
+    quiet_rows = []
+    for kind, label in QUIET_ACQUIRES.items():
+        ours, theirs = (part["quiet"][kind][name] for name in ("this-tree", "baseline"))
+        cells = map("{p50_ms:.1f} / {p90_ms:.1f}".format_map, (ours, theirs))
+        quiet_rows.append([label, *cells, f"{ours['p50_ms'] - theirs['p50_ms']:+.1f}"])
+    quiet_head = [
+        "a quiet client, p50 / p90 in ms",
+        "Holdfast",
+        titles["baseline"],
+        "difference at p50",
+    ]
+    blocks = [
+        format_table(fleet_head, fleet_rows, labels=3),
+        wrap(" ".join(notes)),
+        format_table(quiet_head, quiet_rows),
+    ]
+    return "\n\n".join(blocks)
+
+
 RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "datacenter": render_datacenter,
     "shapes": render_shapes,
@@ -319,6 +390,7 @@ RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "latency": render_latency,
     "typescript": render_typescript,
     "failover": render_failover,
+    "reconnect": render_reconnect,
     "fast-paths": render_fast_paths,
     "baseline": render_baseline,
 }
@@ -341,8 +413,9 @@ def list_disturbances(results: dict[str, Part]) -> Iterator[str]:
     for name, part in results.items():
         rows = [each for row in part.get("comparisons", {}).values() for each in row.values()]
         cores = max((each["other_cores"] for each in rows), default=0)
-        # In `datacenter`, the delaying relays and strace count as other programs.
-        if cores > DISTURBED_CORES and name != "datacenter":
+        # With a data centre's delays, the relays and strace count as other programs.
+        is_delayed = name == "datacenter" or (name == "baseline" and "rate" in part)
+        if cores > DISTURBED_CORES and not is_delayed:
             yield f"Other programs used up to {cores:.2f} cores during `{name}`."
 
 
@@ -383,6 +456,14 @@ def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, fl
         load = DATACENTER_LOADS[title]
         side = "at most" if load.rate else "at least"
         yield f"datacenter: {title}: holdfast to etcd", load.divide_by_etcd(row), side, load.target
+    for event, row in results.get("reconnect", {}).get("fleets", {}).items():
+        if (ratio := row.get("this-tree", {}).get("to_baseline")) is not None:
+            yield (
+                f"reconnect: {event}: to the baseline",
+                ratio,
+                "at least",
+                RECONNECT_TARGETS[event],
+            )
     for part, shape, ours, theirs, bound in (
         ("shapes", "32 processes", "holdfast", "redis", 1.0),
         ("shapes", "32 processes", "holdfast", "etcd", 3.3),

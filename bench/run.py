@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import datetime
 import json
 import os
 import signal
@@ -26,7 +25,7 @@ from typing import Any
 import published
 import report
 from fleet import PARTS
-from measuring import FOLDER, family, flush_disks, machine_facts, parser, say
+from measuring import FOLDER, family, flush_disks, parser, say
 
 NAMED_PARTS = ("failover", "sustained")
 """The parts that run only when they are named or published. Each has a program of that name."""
@@ -99,12 +98,7 @@ def publish(results: dict[str, published.Part]) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Measure the chosen parts, saving each in latest.json as soon as it is complete, and return the number left unmeasured."""
     arguments.directory.mkdir(parents=True, exist_ok=True)
-    facts = {
-        "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
-        "quick": arguments.quick,
-        "code": published.digest_code(),
-        "machine": machine_facts(arguments.directory),
-    }
+    facts = published.collect_facts(arguments.directory, is_quick=arguments.quick)
     latest = published.PATH.with_name("latest.json")
     latest.parent.mkdir(exist_ok=True)
     names = choose_parts(arguments)

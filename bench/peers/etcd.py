@@ -6,10 +6,11 @@ import importlib.util
 import shutil
 import subprocess
 from pathlib import Path
-from signal import Signals
+from signal import SIGTERM, Signals
 from typing import Any
 
 from peers import PACKAGES
+from peers.certificates import issue_certificates
 from peers.delays import SLOW_SYNC_COMMAND
 from peers.processes import Processes, find_free_ports
 
@@ -24,11 +25,24 @@ def program() -> Path | None:
 
 
 class Server:
-    """See `peers.Server`. The address is the list of client ports."""
+    """See `peers.Server`. The address is the list of client ports.
+
+    Attributes:
+        ca: With `tls`, which covers clients and peers, the path of the authority's certificate once the nodes have started.
+    """
 
     title = "etcd"
 
-    def __init__(self, *, delayed: bool = False, snapshot_entries: int | None = None) -> None:
+    def __init__(
+        self,
+        *,
+        delayed: bool = False,
+        snapshot_entries: int | None = None,
+        tls: bool = False,
+        log_level: str = "error",
+    ) -> None:
+        self._tls, self._log_level = tls, log_level
+        self.ca: str | None = None
         self._options = ["--snapshot-count", str(snapshot_entries)] if snapshot_entries else []
         self._snapshots: set[Path] = set()
         self._delayed = delayed
@@ -49,6 +63,8 @@ class Server:
         ports = find_free_ports(6)
         self._ports, self._peers = ports[:3], ports[3:]
         self._directory = directory
+        if self._tls:
+            self.ca = issue_certificates(directory, (f"n{n}" for n in range(len(self._ports))))
         self._dialed = self._peers
         if self._delayed:
             self._dialed = await self._processes.start_relay(self._peers, directory)
@@ -57,10 +73,11 @@ class Server:
         await self._processes.listening(self._ports)
 
     async def _spawn(self, number: int) -> None:
-        cluster = ",".join(f"n{n}=http://127.0.0.1:{port}" for n, port in enumerate(self._dialed))
-        client = f"http://127.0.0.1:{self._ports[number]}"
-        own = f"http://127.0.0.1:{self._peers[number]}"
-        dialed = f"http://127.0.0.1:{self._dialed[number]}"
+        host = "https://127.0.0.1" if self._tls else "http://127.0.0.1"
+        cluster = ",".join(f"n{n}={host}:{port}" for n, port in enumerate(self._dialed))
+        client = f"{host}:{self._ports[number]}"
+        own = f"{host}:{self._peers[number]}"
+        dialed = f"{host}:{self._dialed[number]}"
         await self._processes.spawn(
             f"n{number}",
             [*(SLOW_SYNC_COMMAND if self._delayed else ()),
@@ -68,9 +85,28 @@ class Server:
              "--listen-client-urls", client, "--advertise-client-urls", client,
              "--listen-peer-urls", own, "--initial-advertise-peer-urls", dialed,
              "--initial-cluster", cluster, "--initial-cluster-state", "new",
-             "--logger", "zap", "--log-level", "error", *self._options],
+             "--logger", "zap", "--log-level", self._log_level, *self._options,
+             *self._list_tls_options(number)],
             self._directory,
         )  # fmt: skip
+
+    def _list_tls_options(self, number: int) -> list[str | Path]:
+        if self.ca is None:
+            return []
+        certificate, key = (self._directory / f"n{number}.{suffix}" for suffix in ("pem", "key"))
+        return [
+            "--cert-file", certificate, "--key-file", key,
+            "--peer-cert-file", certificate, "--peer-key-file", key,
+            "--peer-trusted-ca-file", self.ca, "--peer-client-cert-auth",
+        ]  # fmt: skip
+
+    def find_pid(self, port: int) -> int | None:
+        """Return the process id of the node with this client port, or None while it restarts."""
+        return self._processes.find_pid(f"n{self._ports.index(port)}")
+
+    def read_log(self, port: int) -> str:
+        """Return the log of the node with this client port, across restarts."""
+        return (self._directory / f"n{self._ports.index(port)}.log").read_text(errors="replace")
 
     def signal(self, port: int, how: Signals) -> None:
         """To the node with this client port."""
@@ -101,5 +137,5 @@ class Server:
         told = subprocess.run(command, capture_output=True, text=True, check=True)  # noqa: S603 - a fixed command
         return told.stdout.splitlines()[0].removeprefix("etcd Version: ")
 
-    async def stop(self) -> None:
-        await self._processes.stop()
+    async def stop(self, how: Signals = SIGTERM) -> None:
+        await self._processes.stop(how)

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
+from peers.certificates import issue_certificates
 from peers.delays import SLOW_SYNC_COMMAND
 from peers.processes import Processes, ServerError
 
@@ -127,7 +128,7 @@ class Server:
             settings["access"] = {"identities": identities}
             settings["quotas"] = [{"prefix": "payments/", "holds": 10_000, "waiters": 10_000}]
         if self.tls:
-            self._ca = issue_certificates(directory)
+            self._ca = issue_certificates(directory, NAMES)
             files = {"certificate": "{node}.pem", "key": "{node}.key"}
             settings |= {"http_tls": files, "raft_tls": {**files, "ca": self._ca}}
         return settings
@@ -176,17 +177,3 @@ def parse_port(address: str) -> int:
 
 def _hash_token(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
-
-
-def issue_certificates(directory: Path) -> str:
-    """Write a certificate and key for each node, and return the path of their authority's certificate."""
-    import trustme
-
-    authority = trustme.CA()
-    for name in NAMES:
-        issued = authority.issue_cert(name, "127.0.0.1")
-        issued.cert_chain_pems[0].write_to_path(directory / f"{name}.pem")
-        (directory / f"{name}.key").touch(0o600)
-        issued.private_key_pem.write_to_path(directory / f"{name}.key")
-    authority.cert_pem.write_to_path(directory / "ca.pem")
-    return str((directory / "ca.pem").resolve())

@@ -6,7 +6,7 @@ import contextlib
 import json
 import ssl
 import sys
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from signal import SIGKILL, SIGTERM, Signals
 from typing import Final
@@ -31,10 +31,13 @@ class Holdfast:
     def __init__(self, server: holdfast_cluster.Server, environment: Mapping[str, str]) -> None:
         self._server, self._nodes = server, server.nodes
         self.address = server.address
-        self.ports = {
+        self.ports: Mapping[str, int] = {
             node: holdfast_cluster.parse_port(self._nodes.url(node)) for node in self._nodes.names
         }
-        self.client_command = (sys.executable, str(FOLDER / "drivers" / "holders.py"))
+        self.client_command: Sequence[str] = (
+            sys.executable,
+            str(FOLDER / "drivers" / "holders.py"),
+        )
         self.client_environment = environment
 
     def list_leaders(self) -> list[str]:

@@ -57,6 +57,10 @@ class Processes:
         )
         return listening
 
+    def find_pid(self, name: str) -> int | None:
+        """Return the id of a process, or None between its end and its next start."""
+        return self._running[name][0].pid if name in self._running else None
+
     def send(self, name: str, number: signal.Signals) -> None:
         self._running[name][0].send_signal(number)
 

@@ -21,7 +21,7 @@ from time import perf_counter
 from typing import Final
 
 import aiohttp
-from measuring import cpu_seconds, stolen_seconds
+from measuring import cpu_seconds, say, stolen_seconds
 from peers.processes import ServerError
 
 from holdfast_coordinator.local_cluster import LocalClusterError
@@ -53,14 +53,8 @@ EVENT_SECONDS_MAX: Final = 120.0
 """A backstop; three restarts take about 20 s."""
 TCP_ESTABLISHED: Final = "01"
 """The state in /proc/net/tcp."""
-OVERLOAD_ERRORS: Final = (
-    ClientProcessError,
-    LocalClusterError,
-    ServerError,
-    aiohttp.ClientConnectionError,
-    TimeoutError,
-)
-"""What an overloaded node or client process causes. These fail the trial, and any other error ends the benchmark."""
+NODE_ERRORS: Final = (LocalClusterError, ServerError, aiohttp.ClientConnectionError, TimeoutError)
+"""What an overloaded node causes when it is told to step down or restart. These fail the trial instead of ending the benchmark."""
 
 
 @dataclass(slots=True)
@@ -257,8 +251,9 @@ async def run_trial(
             await phases.rest()
             context = ""
             await phases.disturb()
-        except FleetFailed as error:
+        except (FleetFailed, ClientProcessError) as error:
             failure = f"{context}{error}"
-        except OVERLOAD_ERRORS as error:
-            failure = f"{context}{type(error).__name__}: {' '.join(str(error).split())}"
+        except NODE_ERRORS as error:
+            say(f"{event_name}: {error!r}")
+            failure = f"{context}a node did not step down or restart"
         return observer.summarize(clients, failure, event.elections_needed)

@@ -27,7 +27,9 @@ def publish(report, parts, monkeypatch, tmp_path):
 
     def publish(*names, code="new", **machine):
         monkeypatch.setattr(report.published, "digest_code", lambda: code)
-        monkeypatch.setattr(run, "machine_facts", lambda _: parts["once"]["machine"] | machine)
+        monkeypatch.setattr(
+            report.published, "machine_facts", lambda _: parts["once"]["machine"] | machine
+        )
         options = {"directory": tmp_path, "quick": False, "publish": True, "json": False}
         return run.run(SimpleNamespace(only=list(names), **options))
 
