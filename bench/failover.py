@@ -3,6 +3,7 @@
     .venv/bin/python bench/failover.py                          Holdfast and etcd, at most five minutes
     .venv/bin/python bench/failover.py --quick --only killed    one short round
     .venv/bin/python bench/failover.py --peers ''               Holdfast alone
+    .venv/bin/python bench/failover.py --baseline CHECKOUT      also the nodes and the client of another checkout
 
 Each service runs three nodes with its default timing, and its clients know all endpoints. Holdfast's is the shipped Python
 client with its defaults; peers/etcd_failover.py describes etcd's. One client acquires and releases new keys in turn, and a
@@ -21,6 +22,9 @@ import argparse
 import asyncio
 import contextlib
 import itertools
+import json
+import os
+import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Sequence
@@ -32,6 +36,7 @@ from typing import Any, Final, Protocol
 
 from measuring import answer, parser, percentile, say
 from peers import etcd
+from peers.holdfast_cluster import select_checkout
 from peers.holdfast_failover import run_holdfast
 from report import render_failover
 
@@ -59,6 +64,8 @@ SECONDS_PER_KIND: Final = 26.0
 """No round of a kind starts after this time, so that a whole run ends within five minutes."""
 HOLDERS: Final = 8
 PAUSE_SECONDS: Final = 0.005
+BASELINE_SECONDS_MAX: Final = 1800.0
+"""A backstop; the run of a baseline bounds itself."""
 
 
 class User(Protocol):
@@ -270,18 +277,35 @@ async def run(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     }
 
 
+def measure_baseline(arguments: argparse.Namespace, directory: str) -> list[dict[str, Any]]:
+    """Return the rows of another checkout. This program runs again for them, because its own process is the client."""
+    command = [sys.executable, __file__, "--json", "--peers=", f"--directory={directory}"]
+    command += [f"--only={kind}" for kind in arguments.only or ()]
+    command += [f"--rounds={arguments.rounds}"] if arguments.rounds else []
+    command += ["--quick"] if arguments.quick else []
+    environment = {**os.environ, **select_checkout(arguments.baseline)}
+    say("the baseline:")
+    told = subprocess.check_output(command, env=environment, timeout=BASELINE_SECONDS_MAX)  # noqa: S603 - this program
+    return [row | {"contender": "baseline"} for row in json.loads(told)["rows"]]
+
+
 def main() -> int:
     """Run the command. The exit code is 0 whatever the figures are, because they depend on the machine."""
     options = parser(__doc__)
     options.add_argument("--rounds", type=int, help="of each kind (default: as many as fit)")
     options.add_argument("--only", choices=list(LABELS), action="append")
     options.add_argument("--peers", default="etcd", help="etcd, or '' for none")
+    options.add_argument("--baseline", type=Path, help="a checkout to measure as well")
     arguments = options.parse_args()
+    if arguments.baseline and not (arguments.baseline / "client" / "holdfast").is_dir():
+        options.error(f"{arguments.baseline} is not a checkout of Holdfast")
     if (reason := slow_disk.unavailable_reason()) is not None:
         options.error(reason)
     arguments.directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="run-", dir=arguments.directory) as directory:
         result = asyncio.run(run(arguments, Path(directory)))
+        if arguments.baseline:
+            result["rows"] += measure_baseline(arguments, directory)
     notes = [f"not found: {reason}" for reason in result["missing"].values()]
     answer(result, as_json=arguments.json, table="\n".join([render_failover(result), *notes]))
     return 0

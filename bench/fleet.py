@@ -3,6 +3,7 @@
     python bench/fleet.py                                    all parts
     python bench/fleet.py shapes --shapes processes --quick  one comparison, for a first look
     python bench/fleet.py --baseline CHECKOUT                this tree beside another checkout
+    python bench/fleet.py --baseline CHECKOUT --rate 50      the same for the latency with a data centre's delays
 
 Parts:
     datacenter  latency and cycles with 1 ms between nodes and 2 ms more for each sync, beside etcd and Redis
@@ -66,6 +67,10 @@ STORE_SHAPES: Final = {SHAPES["single"]: "", PROCESSES_8: "", ONE_KEY: "-hot"}
 """The shapes of the parts `stores` and `poolers`, and the suffix of the names of their clients."""
 ARRIVALS_PER_SECOND: Final = 400
 """The rate of the latency part: under half of what the slowest contender can do."""
+PROCESSES_BY_RATE: Final = {
+    load.rate: load.processes for load in report.DATACENTER_LOADS.values() if load.rate
+}
+"""The rates of the part `datacenter`, and the processes that share each."""
 RECORDS, QUICK_RECORDS = 1_000_000, 20_000
 QUICK_ROUNDS, QUICK_SECONDS = 2, 0.4
 NODE_WARM_UP_SECONDS: Final = 3.0
@@ -369,17 +374,22 @@ async def measure_fast_paths(run: Run) -> None:
 
 
 async def measure_baseline(run: Run) -> None:
-    checkout = run.arguments.baseline.resolve()
-    theirs = {"PYTHONPATH": f"{checkout}/client:{checkout}/coordinator"}
-    ours, baseline = await run.start_holdfast(), await run.start_holdfast(environment=theirs)
+    theirs = holdfast_cluster.select_checkout(run.arguments.baseline)
+    shapes, seconds = [SHAPES[name] for name in run.arguments.shapes], 1.0
+    if rate := run.arguments.rate:
+        require_program("strace")
+        run.result["rate"] = rate
+        title = f"acquire at {rate} a second"
+        shapes, seconds = [Shape(title, PROCESSES_BY_RATE[rate], 1)], 2.5
+    ours = await run.start_holdfast(delayed=bool(rate))
+    baseline = await run.start_holdfast(delayed=bool(rate), environment=theirs)
     client = {} if run.arguments.same_client else theirs
-    for name in run.arguments.shapes:
-        shape = SHAPES[name]
+    for shape in shapes:
         contenders = {
-            "this tree": connect("holdfast", ours, shape),
-            "baseline": connect("holdfast", baseline, shape, environment=client),
+            "this tree": connect("holdfast", ours, shape, rate=rate),
+            "baseline": connect("holdfast", baseline, shape, rate=rate, environment=client),
         }
-        await run.compare(shape.title, contenders, 15, 1)
+        await run.compare(shape.title, contenders, 15, seconds)
 
 
 PARTS: Final = {
@@ -423,7 +433,15 @@ def main() -> None:
     options.add_argument(
         "--same-client", action="store_true", help="use this tree's client on the baseline's nodes"
     )
+    options.add_argument(
+        "--rate",
+        type=int,
+        choices=PROCESSES_BY_RATE,
+        help="with --baseline, compare the latency of this row of the part `datacenter`",
+    )
     arguments = options.parse_args()
+    if arguments.rate and not arguments.baseline:
+        options.error("--rate needs --baseline")
     if unknown := set(arguments.parts) - set(PARTS):
         options.error(f"unknown part {unknown.pop()!r}; choose from {', '.join(PARTS)}")
     if arguments.rounds is not None and arguments.rounds < 2:
