@@ -88,6 +88,14 @@ def test_first_program_of_the_guide_runs_beside_holdfast_up(project, run_program
     assert re.fullmatch(r"I hold the lock, with fence \d+\n", output)
 
 
+def test_fleet_example_of_the_reference_connects(project, run_program, endpoint):
+    page = (SOURCE.parents[1] / "docs" / "reference" / "typescript.md").read_text()
+    (example,) = re.findall(r"```js\n(.*?)```", page, re.DOTALL)
+    program = f"{example}console.log(await hf.withLock('fleet', () => 'held'));"
+    command = ("node", "--input-type=module", "-e", program)
+    assert run_program(project, *command, HOLDFAST_ENDPOINTS=endpoint) == "held\n"
+
+
 def test_once_example_of_the_reference_marks_its_key_as_done(project, run_program, endpoint):
     run_program(project, "node", "once.js", HOLDFAST_ENDPOINTS=endpoint)
     with holdfast.connect_sync(endpoint) as hf:

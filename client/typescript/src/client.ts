@@ -72,7 +72,8 @@ export interface LockOptions {
 /**
  * Create a client for the nodes' URLs, as a list or separated by commas. It connects at its first call.
  *
- * The default is from `HOLDFAST_ENDPOINTS`. Name all nodes, so that the client can fail over and go to the leader.
+ * The default is from `HOLDFAST_ENDPOINTS`. Name all nodes, so that the client can fail over. It begins at the first URL,
+ * so give the clients of a large fleet the URLs in different orders.
  */
 export function connect(endpoints?: string | readonly string[], options?: ClientOptions): Client {
   return new Client(endpoints, options);

@@ -2,7 +2,9 @@
 
 import { once } from "node:events";
 import { createServer } from "node:http";
-import { REQUEST_HEADER, setInTransit, stopTimeFor } from "./time.mjs";
+import { connect } from "../dist/index.mjs";
+import { range } from "./kit.mjs";
+import { REQUEST_HEADER, setInTransit, sleep, stopTimeFor } from "./time.mjs";
 
 export const SILENT = () => new Promise(() => {});
 export const problem = (status, code) => ({
@@ -49,4 +51,38 @@ export async function startNode(t, script = {}) {
   t.after(stop);
   const received = (path) => requests.filter((each) => each.path === path);
   return { url: `http://127.0.0.1:${server.address().port}`, server, received, stop };
+}
+
+/** The value of `Math.random` with which a client tries the nodes in the order of its URLs, and chooses its longest delays. */
+export const IN_ORDER = 0.999_999;
+
+/** Start `size` nodes, of which `cluster.leader` leads. A test may change that, each node's `script`, and `cluster.random`. */
+export async function startCluster(t, leader, size = 3) {
+  const cluster = { leader, nodes: [], random: IN_ORDER };
+  t.mock.method(Math, "random", () => cluster.random);
+  for (let index = 0; index < size; index++) {
+    const script = {
+      hint: () => cluster.leader !== index && cluster.nodes[cluster.leader].url,
+      cluster: () => ({ node: `n${index}`, leader: `n${cluster.leader}` }),
+      "sessions/renew": () => ({ remaining_ms: cluster.ttlMs }),
+    };
+    cluster.nodes.push({ ...(await startNode(t, script)), script });
+  }
+  cluster.urls = cluster.nodes.map((each) => each.url);
+  cluster.count = (path) => cluster.nodes.map((each) => each.received(path).length);
+  /** Take a lock, let the check before a move end, and return the nodes that got the acquire. */
+  cluster.cycle = async (hf) => {
+    const before = cluster.count("locks/acquire");
+    await hf.withLock("k", () => {});
+    await sleep(1);
+    const after = cluster.count("locks/acquire");
+    return range(size, (index) => index).filter((index) => after[index] > before[index]);
+  };
+  /** Return a quiet client `hf`, and the `lock` that it holds. */
+  cluster.hold = async (ttlMs = 10_000, options = {}) => {
+    cluster.ttlMs = ttlMs;
+    const hf = connect(cluster.urls, { ttlMs, ...options });
+    return { hf, lock: await hf.tryLock("held") };
+  };
+  return cluster;
 }

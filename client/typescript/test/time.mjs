@@ -52,9 +52,9 @@ timerPromises.setTimeout = (ms, value, { signal } = {}) =>
 const { request: sendRequest } = http;
 http.request = (...args) => {
   const id = String(++requestCount);
+  const sent = sendRequest(...args).setHeader(REQUEST_HEADER, id);
   openRequests.add(id);
   awaited.add(id);
-  const sent = sendRequest(...args).setHeader(REQUEST_HEADER, id);
   return sent.once("close", () => (openRequests.delete(id), setInTransit(id, false)));
 };
 
@@ -69,6 +69,14 @@ export function setInTransit(id, isInTransit) {
   if (isInTransit && openRequests.has(id)) awaited.add(id);
   else awaited.delete(id);
   scheduleStep();
+}
+
+/** Let the time run on while the request that is being made waits for `promise`. */
+export async function restNewestRequest(promise) {
+  const id = String(requestCount);
+  queueMicrotask(() => setInTransit(id, false));
+  await promise;
+  setInTransit(id, true);
 }
 
 /** Stop the time until `promise`, which depends on no virtual timer, has settled. */

@@ -1,11 +1,12 @@
 // A *lease* is the time for which the cluster keeps a session, and so its locks, without hearing from the client. Its full
 // length is the *TTL*. This file renews a lease, and decides when the client must stop relying on it:
 //
-//     0               1/3              0.45                         0.9                1 TTL
-//     a renewal is    the next one     the standby thread renews,   the lease ends     the cluster may give
-//     sent            is sent          if that has not succeeded    for the client     the locks to others
+//     0               1/3              0.45                          0.9                1 TTL
+//     a renewal is    the next one     the standby thread renews,    the lease ends     the cluster may give
+//     sent            is sent          if the event loop is blocked  for the client     the locks to others
 //
-// The standby thread (standby.ts) covers for a blocked event loop. A timer, the *watch*, notices the end of the lease.
+// The standby thread (standby.ts) connects to every node, so a running event loop keeps postponing it: a slow cluster must not
+// get those handshakes from a whole fleet. A timer, the *watch*, notices the end of the lease.
 //
 // Invariants: the lease is counted from the sending of a request, and once it has ended no response revives it.
 
@@ -14,7 +15,7 @@ import { HoldfastError, LockLost } from "../errors.js";
 import * as wire from "../wire.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
-import { PROMPT_RESPONSE_MS } from "./nodes.js";
+import { HEDGE_AFTER_MS_MAX, PROMPT_RESPONSE_MS } from "./nodes.js";
 import { RESEND_PAUSE_MS } from "./request.js";
 import { createLastingController } from "./signals.js";
 import { armStandby, collectStandbyRenewals, disarmStandby } from "./standby.js";
@@ -25,6 +26,14 @@ const LEASE_FRACTION = 0.9;
 const RENEW_FRACTION = 1 / 3;
 /** The age of the lease at which the standby thread renews it. A block that begins just before a renewal then has a whole TTL. */
 const STANDBY_FRACTION = 0.45;
+/** The standby is postponed by this much at a time. Steps that are shorter leave the event loop enough turns to connect and renew. */
+const POSTPONE_FRACTION = 0.06;
+/** A lease is *at risk* once only this part of the TTL is left, as in the Python client. */
+const RISK_FRACTION = 1 / 3;
+/** A renewal may wait for this part of the time until its lease is at risk, which leaves time for two more nodes. */
+const HEDGE_MARGIN_FRACTION = 1 / 3;
+/** However short the TTL, a renewal waits for this part of it before a hedge, unless `PROMPT_RESPONSE_MS` is shorter. */
+const HEDGE_TTL_FRACTION = 0.1;
 /** An event loop that stays blocked for a TTL loses the session, whatever the standby has renewed. It is checked this often. */
 const WATCH_FRACTION = 0.1;
 
@@ -46,6 +55,7 @@ export class Lease {
   /** By how much the watch's timers have been late since the last renewal. */
   #blockedMs = 0;
   #expiry: NodeJS.Timeout | undefined;
+  #postponement: NodeJS.Timeout | undefined;
 
   constructor(
     private readonly transport: Transport,
@@ -79,6 +89,7 @@ export class Lease {
   end(reason: string, cause?: unknown): void {
     if (this.#ended.signal.aborted) return;
     clearTimeout(this.#expiry);
+    clearTimeout(this.#postponement);
     disarmStandby(this.sessionId);
     this.#ended.abort(new LockLost(reason, { cause }));
     this.listener.onEnd(reason, cause);
@@ -87,11 +98,9 @@ export class Lease {
   /** Renew the lease until it ends. */
   async keepRenewing(openedAt: number): Promise<void> {
     const { signal } = this.#ended;
-    const hedgeAfterMs = Math.min(PROMPT_RESPONSE_MS, this.ttlMs / 10);
     const options = {
       timeoutMs: Infinity,
       isAdmitted: true,
-      hedgeAfterMs,
       signals: [signal],
       isBackground: true,
     };
@@ -103,13 +112,20 @@ export class Lease {
       const { data, problem, sentAt } = await this.transport.post<wire.Lease>(
         "sessions/renew",
         body,
-        options,
+        { ...options, hedgeAfterMs: this.#chooseHedgeDelayMs() },
       );
       if (wire.isSessionGone(problem)) this.end("the cluster has ended the session");
       if (data && this.remainingMs() > 0) this.#extend(sentAt, data);
       // Another refusal, as during the rotation of a token, may pass before the lease ends.
       renewAt = data ? sentAt + this.ttlMs * RENEW_FRACTION : now() + RESEND_PAUSE_MS;
     }
+  }
+
+  /** Return how long a renewal waits for a node. A long lease can afford to spare the next node a handshake. */
+  #chooseHedgeDelayMs(): number {
+    const usualMs = Math.min(PROMPT_RESPONSE_MS, this.ttlMs * HEDGE_TTL_FRACTION);
+    const untilRiskMs = this.#deadline - this.ttlMs * RISK_FRACTION - now();
+    return Math.min(Math.max(usualMs, untilRiskMs * HEDGE_MARGIN_FRACTION), HEDGE_AFTER_MS_MAX);
   }
 
   #extend(sentAt: number, renewed: wire.Lease): void {
@@ -123,19 +139,30 @@ export class Lease {
       this.#renewedAt = sentAt;
       this.#blockedMs = 0;
       this.#deadline = sentAt + renewed.remaining_ms * LEASE_FRACTION;
-      queueMicrotask(() => this.#armStandby());
+      queueMicrotask(() => this.#armStandby(this.#renewedAt + this.ttlMs * STANDBY_FRACTION));
     }
     for (const token of renewed.forced ?? []) this.listener.onForced(token);
   }
 
-  #armStandby(): void {
+  /** Let the standby renew at `dueAt`, unless the event loop runs just before. */
+  #armStandby(dueAt: number): void {
     if (this.#ended.signal.aborted) return;
     armStandby(this.sessionId, {
       targets: this.transport.nodes.listTargets("sessions/renew"),
-      dueAt: this.#renewedAt + this.ttlMs * STANDBY_FRACTION,
+      dueAt,
       timeoutMs: Math.min(this.ttlMs, this.transport.timeoutMs),
       onRenewed: (sentAt, lease) => runDetached(() => this.#extend(sentAt, lease)),
     });
+    const postponeByMs = this.ttlMs * POSTPONE_FRACTION;
+    const postpone = () => {
+      const hasStandbyBegun = now() >= dueAt;
+      if (!hasStandbyBegun) this.#armStandby(now() + postponeByMs);
+    };
+    clearTimeout(this.#postponement);
+    this.#postponement = setTimeout(
+      postpone,
+      Math.max(1, dueAt - postponeByMs / 2 - now()),
+    ).unref();
   }
 
   #watchDeadline(): void {

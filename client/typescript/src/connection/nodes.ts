@@ -1,16 +1,16 @@
 // The nodes of a cluster as one client sees them: their connections, and what its requests have learned about them.
-//
-// An *exchange* is one try of a request (call.ts) at one node, with its response.
 
 import * as http from "node:http";
 import * as https from "node:https";
+import type { Socket } from "node:net";
 import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { urlToHttpOptions } from "node:url";
 import { isDeepStrictEqual } from "node:util";
-import type { Problem } from "../wire.js";
 import { now } from "./clock.js";
 import { keepLastValue, type TlsOptions } from "./credentials.js";
-import { type ClusterStatus, LEADER_HEADER, LeaderTracker } from "./leader.js";
+import { type Ending, Exchange } from "./exchange.js";
+import { HandshakeLimit } from "./handshakes.js";
+import { type ClusterStatus, Route } from "./route.js";
 import type { Target } from "./standby.js";
 
 /** The time within which a healthy node responds. By default, a request then also goes to the next node, as a hedge. */
@@ -28,23 +28,12 @@ const WHOLE_PEM = /-----END [^-]+-----(?![^]*-----BEGIN )/;
 /** All hedges and retries share a budget of one in this time, so that a slow cluster gets less traffic. */
 export const REPEAT_INTERVAL_MS = 50;
 const REPEAT_BURST = 64;
-/** Above a page of closed keys with their kept arguments. */
-const RESPONSE_BYTES_MAX = 64 * 2 ** 20;
-
-export interface Exchange {
-  node: number;
-  sentAt: number;
-  request: http.ClientRequest;
-  /** Whether a connection was made, so that the node may have got the request. */
-  isSent: boolean;
-  /** Whether requests began at this node when it was sent. */
-  wasPreferred: boolean;
-  /** The leader's URL, if the response names it. */
-  leaderHint: string | undefined;
-}
-
-/** How an exchange has ended: with a success, a refusal, or no valid response. */
-export type Ending = { data?: unknown; problem?: Problem; error?: Error };
+/**
+ * The size of the smallest cluster that survives a failure. Fewer endpoints may be proxies, each with several nodes behind it.
+ *
+ * A new connection is then the only way past a frozen node, so their handshakes are not limited.
+ */
+export const CLUSTER_SIZE_MIN = 3;
 
 /** The parts of an endpoint that a request needs. Passing the `URL` itself makes Node.js copy a dozen fields several times. */
 interface Address {
@@ -57,17 +46,19 @@ interface Address {
 }
 
 export class Nodes {
+  readonly route: Route;
   readonly #endpoints: URL[];
   readonly #addresses: Address[];
   readonly #token: () => string | undefined;
   readonly #readTls: () => TlsOptions;
-  readonly #leader: LeaderTracker;
+  /** The limit of each node, or none for endpoints that may be proxies. */
+  readonly #handshakes: HandshakeLimit[];
+  /** When each node has last responded, be it with a refusal. */
+  readonly #respondedAt: number[];
   /** The connections of each node. */
   #agents: http.Agent[] = [];
   #tls: TlsOptions | undefined;
   #tlsReadAt = -Infinity;
-  #preferred = 0;
-  #hasResponded = false;
   /** The time up to which the budget of repeats is spent. */
   #repeatsSpentUntil = -Infinity;
   /** When the latest try was sent that has got a prompt response. */
@@ -88,63 +79,60 @@ export class Nodes {
       return { ...given };
     });
     this.#refreshAgents();
-    this.#leader = new LeaderTracker(endpoints, {
-      readStatus: (node, end) =>
-        this.send(node, "cluster", undefined, true, ({ data }) => end(data as ClusterStatus))
-          .request,
-      moveTo: (node) => this.prefer(node),
-    });
+    this.#respondedAt = endpoints.map(() => -Infinity);
+    this.#handshakes = this.#mayBeProxies()
+      ? []
+      : endpoints.map((_, node) => new HandshakeLimit(() => hasIdleSocket(this.#agents[node])));
+    this.route = new Route(endpoints, (node, end) =>
+      this.send(node, "cluster", undefined, true, ({ data }) => end(data as ClusterStatus)),
+    );
   }
 
   get count(): number {
     return this.#endpoints.length;
   }
 
-  /** The node at which a request begins. */
-  get preferred(): number {
-    return this.#preferred;
-  }
-
   /** Whether any node has ever responded to this client. */
   get hasResponded(): boolean {
-    return this.#hasResponded;
+    return this.#respondedAt.some(Number.isFinite);
   }
 
   describe(node: number): string {
     return (this.#endpoints[node] as URL).origin;
   }
 
-  prefer(node: number): void {
-    this.#preferred = node;
+  /** Return whether a handshake with `node` is pending, for which a further exchange would wait. */
+  awaitsHandshake(node: number): boolean {
+    return this.#handshakes[node]?.isAwaited() ?? false;
   }
 
   /** Note a response that has not decided its request, such as "no leader". */
-  recordIndefiniteResponse(): void {
-    this.#hasResponded = true;
-  }
-
-  /** Note that a node has failed or is slow, so that no hint leads back to it for a while. */
-  recordFailure(node: number): void {
-    this.#leader.recordFailure(node);
+  recordIndefiniteResponse({ node }: Exchange): void {
+    this.#respondedAt[node] = now();
   }
 
   recordDefiniteResponse({ node, sentAt, wasPreferred, leaderHint }: Exchange): void {
     // A response from the node that the client has left meanwhile must not bring it back.
-    if (!wasPreferred) this.#preferred = node;
-    if (leaderHint && node === this.#preferred) this.#leader.follow(leaderHint, node);
-    this.#hasResponded = true;
+    if (!wasPreferred) this.route.prefer(node);
+    if (node === this.route.preferred) this.route.considerMove(leaderHint);
+    this.#respondedAt[node] = now();
     const isPrompt = now() < sentAt + PROMPT_RESPONSE_MS;
     if (isPrompt) this.#promptTrySentAt = Math.max(this.#promptTrySentAt, sentAt);
   }
 
-  /** Close the idle connections to one node. */
-  disconnectFrom(node: number): void {
-    closeIdleSockets(this.#agents[node]);
+  /**
+   * Close the idle connections to `node`, because whatever has broken or stalled another connection at `since` may have hit them.
+   *
+   * A later response clears a node's own address of that doubt. From a proxy, it says nothing about the other connections.
+   */
+  distrustConnections(node: number, since: number): void {
+    const hasRespondedSince = (this.#respondedAt[node] as number) > since;
+    if (this.#mayBeProxies() || !hasRespondedSince) closeIdleSockets(this.#agents[node]);
   }
 
-  /** Close the idle connections, and end a check of the leader. */
+  /** Close the idle connections, and end the check before a move. */
   disconnect(): void {
-    this.#leader.cancelCheck();
+    this.route.cancelCheck();
     this.#agents.forEach(closeIdleSockets);
   }
 
@@ -166,6 +154,10 @@ export class Nodes {
     const earliest = now() - REPEAT_BURST * REPEAT_INTERVAL_MS;
     this.#repeatsSpentUntil = Math.max(this.#repeatsSpentUntil, earliest) + REPEAT_INTERVAL_MS;
     return true;
+  }
+
+  #mayBeProxies(): boolean {
+    return this.count < CLUSTER_SIZE_MIN;
   }
 
   /** Read the TLS configuration if that is due or `node` needs a new connection, and leave the connections of an outdated one. */
@@ -203,39 +195,19 @@ export class Nodes {
     isBackground: boolean,
     end: (ending: Ending) => void,
   ): Exchange {
-    const address = this.#addresses[node] as Address;
-    this.#refreshAgents(node);
-    const options = this.#buildOptions(node, path, body ? "POST" : "GET");
-    options.agent = this.#agents[node];
-    const request = (address.isTls ? https : http).request(options);
-    const exchange: Exchange = {
-      node,
-      sentAt: now(),
-      request,
-      isSent: false,
-      wasPreferred: node === this.#preferred,
-      leaderHint: undefined,
-    };
-    request.on("error", (error) => end({ error }));
-    request.on("socket", (socket) => {
-      if (isBackground) socket.unref();
-      if (socket.connecting)
-        socket.once(address.isTls ? "secureConnect" : "connect", () => (exchange.isSent = true));
-      else exchange.isSent = true;
-    });
-    request.on("response", (response) => {
-      exchange.leaderHint = response.headers[LEADER_HEADER] as string | undefined;
-      const chunks: Buffer[] = [];
-      let size = 0;
-      response.on("error", (error) => end({ error }));
-      response.on("data", (chunk: Buffer) => {
-        if ((size += chunk.length) <= RESPONSE_BYTES_MAX) chunks.push(chunk);
-        else request.destroy(new Error("the response is too large"));
-      });
-      response.on("end", () => end(parseResponse(response.statusCode ?? 0, chunks)));
-    });
-    request.end(JSON.stringify(body));
+    const createRequest = () => this.#createRequest(node, path, body ? "POST" : "GET");
+    const errand = { createRequest, body: JSON.stringify(body), isBackground, end };
+    const isPreferred = node === this.route.preferred;
+    const exchange = new Exchange(node, isPreferred, errand, this.#handshakes[node]);
+    exchange.start();
     return exchange;
+  }
+
+  #createRequest(node: number, path: string, method: string): http.ClientRequest {
+    this.#refreshAgents(node);
+    const options = this.#buildOptions(node, path, method);
+    options.agent = this.#agents[node];
+    return ((this.#addresses[node] as Address).isTls ? https : http).request(options);
   }
 }
 
@@ -249,23 +221,14 @@ function isTls(url: URL): boolean {
   return url.protocol === "https:";
 }
 
+function listIdleSockets(agent: http.Agent | undefined): Socket[] {
+  return Object.values(agent?.freeSockets ?? {}).flatMap((sockets) => sockets ?? []);
+}
+
+function hasIdleSocket(agent: http.Agent | undefined): boolean {
+  return listIdleSockets(agent).some((socket) => !socket.destroyed);
+}
+
 function closeIdleSockets(agent: http.Agent | undefined): void {
-  for (const socket of Object.values(agent?.freeSockets ?? {}).flat()) socket?.destroy();
-}
-
-/** Parse a node's response. Anything else, such as a proxy's error page, leaves the outcome unknown. */
-function parseResponse(status: number, chunks: Buffer[]): Ending {
-  const body = chunks.length === 1 ? (chunks[0] as Buffer) : Buffer.concat(chunks);
-  try {
-    const data = JSON.parse(body.toString());
-    if (status >= 200 && status < 300 && typeof data === "object" && data) return { data };
-    if (data?.type?.startsWith("urn:holdfast:problem:")) return { problem: data };
-    return { error: new Error(describeForeignResponse(status)) };
-  } catch (cause) {
-    return { error: new Error(describeForeignResponse(status), { cause }) };
-  }
-}
-
-function describeForeignResponse(status: number): string {
-  return `the response with status ${status} is not from Holdfast`;
+  for (const socket of listIdleSockets(agent)) socket.destroy();
 }

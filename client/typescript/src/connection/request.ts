@@ -1,6 +1,6 @@
 // One request, from its first exchange with a node to a *definite* response: a success, or a refusal that no retry would change.
 //
-// The request begins at the preferred node, usually the leader (leader.ts), and goes round the nodes from there. What follows depends on its latest exchange:
+// The request begins at the preferred node, and goes round the nodes in the client's order (route.ts). What follows depends on its latest exchange:
 //
 //     it fails, or is refused for now   a *retry* at the next node, after a backoff
 //     it gets no response               a *hedge* at the next node; the earlier exchange stays open, and may still answer
@@ -16,9 +16,9 @@ import type { Problem } from "../wire.js";
 import type { Admission } from "./admission.js";
 import { now } from "./clock.js";
 import { CrowdedKeyBackoff, isKeyCrowded } from "./crowded.js";
+import type { Ending, Exchange } from "./exchange.js";
 import {
-  type Ending,
-  type Exchange,
+  CLUSTER_SIZE_MIN,
   type Nodes,
   REPEAT_INTERVAL_MS,
   PROMPT_RESPONSE_MS,
@@ -85,6 +85,7 @@ export class Request<T> {
   #latest: Exchange | undefined;
   #nextSendAt = 0;
   #hedgeAfterMs: number;
+  #hedges = 0;
   /** Once the deadline has passed, the time at which the open exchanges are given up. */
   #cutOffAt: number | undefined;
   #failures = 0;
@@ -92,7 +93,8 @@ export class Request<T> {
   /** The refusal of the latest exchange, if that has found its key crowded. */
   #crowdedKeyRefusal: Problem | undefined;
   #mayClosedExchangeHaveActed = false;
-  #needsNewConnection = false;
+  /** When the first exchange was sent whose connection has failed or fallen silent. */
+  #troubledSince: number | undefined;
   /** Ends the current `#sleep`. */
   #wake: (() => void) | undefined;
 
@@ -117,6 +119,7 @@ export class Request<T> {
   }
 
   async run(): Promise<Response<T>> {
+    if (!this.#isRenewal) this.shared.nodes.route.recordRequest();
     const stopListening = onAbort(this.#signals, () => this.#wake?.());
     try {
       for (;;) {
@@ -136,7 +139,7 @@ export class Request<T> {
     } finally {
       stopListening();
       this.#crowded.leavePermit();
-      for (const { request } of this.#open) request.destroy();
+      for (const exchange of this.#open) exchange.cancel();
       // V8 can keep a finished request until its next full collection. Keeping its HTTP objects too costs a tenth of the cycles.
       this.#latest = undefined;
       this.#wake = undefined;
@@ -174,11 +177,11 @@ export class Request<T> {
 
   #recordFailure(exchange: Exchange, { problem }: Ending): void {
     if (problem) {
-      this.shared.nodes.recordIndefiniteResponse();
+      this.shared.nodes.recordIndefiniteResponse(exchange);
       const hadNoEffect = problem.status === 503;
       if (problem.status >= 500 && !hadNoEffect) this.#mayClosedExchangeHaveActed = true;
     } else {
-      this.#needsNewConnection = true;
+      this.#troubledSince ??= exchange.sentAt;
       if (exchange.isSent) this.#mayClosedExchangeHaveActed = true;
     }
   }
@@ -197,12 +200,13 @@ export class Request<T> {
     const reason = error?.message ?? problem?.detail;
     this.#lastFailure = new Error(`${nodes.describe(failed.node)}: ${reason}`, { cause: error });
     if (isKeyCrowded(problem)) {
-      nodes.prefer(failed.node); // every node would answer the same
+      nodes.route.prefer(failed.node); // every node would answer the same
       this.#crowdedKeyRefusal = problem;
       return;
     }
     // A retry during an election also meets the next leader, whose "no leader" is no reason to avoid it.
-    if (failed.wasPreferred || problem?.code !== "no_leader") nodes.recordFailure(failed.node);
+    if (failed.wasPreferred || problem?.code !== "no_leader")
+      nodes.route.recordFailure(failed.node);
     const failedRounds = Math.floor(this.#failures / nodes.count);
     const backoffMs = Math.min(BACKOFF_MS * 2 ** failedRounds, BACKOFF_MS_MAX);
     this.#failures++;
@@ -261,33 +265,51 @@ export class Request<T> {
   #sendIfDue(): void {
     if (now() < this.#nextSendAt) return;
     const { nodes } = this.shared;
-    if (!this.#latest) this.#sendTo(nodes.preferred);
+    if (!this.#latest) this.#sendTo(nodes.route.preferred);
     else if (this.#isRenewal || nodes.tryChargeRepeat(this.#latest)) this.#repeat(this.#latest);
     else this.#nextSendAt = now() + REPEAT_INTERVAL_MS * (1 + 2 * Math.random());
   }
 
   /** Send a retry or a hedge to the node after that of `latest`. */
   #repeat(latest: Exchange): void {
+    const { nodes } = this.shared;
     const isHedge = this.#open.has(latest);
-    if (isHedge) {
-      if (!this.#mayWait) this.shared.nodes.recordFailure(latest.node);
-      this.#hedgeAfterMs = Math.min(2 * this.#hedgeAfterMs, HEDGE_AFTER_MS_MAX);
-      this.#needsNewConnection = true;
+    if (isHedge) this.#recordSilence(latest);
+    const node = nodes.route.findNext(latest.node);
+    const unsent = [...this.#open].find((each) => each.node === node && !each.isSent);
+    if (unsent && nodes.awaitsHandshake(node)) {
+      this.#waitFor(unsent);
+      return;
     }
     const [oldest] = this.#open;
     if (oldest && this.#open.size >= OPEN_EXCHANGES_MAX) this.#abandon(oldest);
-    this.#sendTo((latest.node + 1) % this.shared.nodes.count);
+    this.#sendTo(node);
+  }
+
+  #recordSilence(silent: Exchange): void {
+    const { nodes } = this.shared;
+    if (!this.#mayWait) nodes.route.recordFailure(silent.node);
+    this.#troubledSince ??= silent.sentAt;
+    this.#hedges++;
+    // A renewal must reach every node within its lease, so it slows down only after its first round.
+    const isInFirstRound = this.#hedges < Math.max(nodes.count, CLUSTER_SIZE_MIN) - 1;
+    if (this.#isRenewal && isInFirstRound) return;
+    this.#hedgeAfterMs = Math.min(2 * this.#hedgeAfterMs, HEDGE_AFTER_MS_MAX);
   }
 
   #sendTo(node: number): void {
     const { nodes } = this.shared;
-    // Whatever has broken or stalled one connection, such as a balancer's failover, has hit the idle ones too.
-    if (this.#needsNewConnection) nodes.disconnectFrom(node);
+    if (this.#troubledSince !== undefined) nodes.distrustConnections(node, this.#troubledSince);
     const exchange = nodes.send(node, this.path, this.buildBody(), this.#isBackground, (ending) => {
       this.#unreadEndings.push([exchange, ending]);
       this.#wake?.();
     });
     this.#open.add(exchange);
+    this.#waitFor(exchange);
+  }
+
+  /** Make `exchange` the one whose failure or silence leads to the next. */
+  #waitFor(exchange: Exchange): void {
     this.#latest = exchange;
     this.#nextSendAt = now() + this.#hedgeAfterMs;
   }
@@ -295,7 +317,7 @@ export class Request<T> {
   #abandon(exchange: Exchange): void {
     if (exchange.isSent) this.#mayClosedExchangeHaveActed = true;
     this.#open.delete(exchange);
-    exchange.request.destroy();
+    exchange.cancel();
   }
 
   /** Wait until an exchange ends, a signal aborts, or it is time to send or to give up. */
