@@ -194,9 +194,12 @@ class ConnectionListener:
 
         guest = Guest(partial(reserve.record_served, peer), turn_away)
         transport = None
+        deadline = asyncio.get_running_loop().time() + GUEST_SECONDS_MAX
         try:
-            async with asyncio.timeout(GUEST_SECONDS_MAX):
+            # A setup without TLS never waits for the client. If it were cancelled, uvloop would not call `connection_lost`.
+            async with asyncio.timeout_at(None if self._certificate is None else deadline):
                 transport = await self._establish_connection(raw, release, guest)
+            async with asyncio.timeout_at(deadline):
                 await has_ended.wait()
         except TimeoutError:
             turn_away(transport)

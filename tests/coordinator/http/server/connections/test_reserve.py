@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import socket
 import ssl
 from typing import TYPE_CHECKING, Any
 
@@ -177,15 +178,38 @@ async def test_guest_that_stays_loses_its_place(
 ) -> None:
     """The guest sends `sent`, or not even a TLS handshake, and then neither reads nor closes."""
     monkeypatch.setattr(listener, "GUEST_SECONDS_MAX", 0.2)
-    with contextlib.suppress(ConnectionResetError):  # on a slow machine, the place is lost already
-        reader = await full.connect(is_raw=sent is None)
-        if sent is None:
-            await reader.read()
-        else:
-            transport: Any = full.writers[-1].transport
-            transport.write(sent)
+    released: list[str] = []
+    release = ConnectionReserve.release
+    monkeypatch.setattr(
+        ConnectionReserve, "release", lambda *it: (release(*it), released.append(it[1]))
+    )
+    with contextlib.suppress(ConnectionError):  # on a slow machine, the place is lost already
+        await full.connect(is_raw=sent is None)
+        transport: Any = full.writers[-1].transport
+        if not transport.is_closing():
+            transport.write(sent or b"")
             transport.pause_reading()
-    await full.wait_for_guests(0)
+    await until(lambda: released == [HERE])
+
+
+@pytest.mark.slow
+async def test_guest_whose_time_ends_while_it_is_being_connected_frees_its_place(
+    full: FullNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The setup of a burst of guests outlasts the shortest time that uvloop can measure."""
+    monkeypatch.setattr(listener, "GUEST_SECONDS_MAX", 0.001)
+    address = (HERE, full.server.port)
+    for _ in range(10):
+        with contextlib.ExitStack() as stack:
+            burst = [
+                stack.enter_context(socket.create_connection(address, None, (f"127.0.1.{n}", 0)))
+                for n in range(1, GUESTS_MAX // 2)
+            ]
+            for raw in burst:
+                raw.setblocking(False)
+                with contextlib.suppress(ConnectionResetError):
+                    await asyncio.get_running_loop().sock_recv(raw, 1)
+        await full.wait_for_guests(0)
 
 
 @pytest.mark.slow
