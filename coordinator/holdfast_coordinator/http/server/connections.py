@@ -1,55 +1,30 @@
-"""Accepting client connections: connection limits, TLS handshakes and timeouts.
+"""A client's HTTP connection: its timeouts, and the entry to the fast path.
 
 Every phase has a timeout, so an idle or slow client cannot occupy a connection:
 
-    first byte, TLS handshake    TLS_HANDSHAKE_TIMEOUT_SECONDS each
     request headers              head_read_ms_max
     request body                 10 s
     reading the response         RESPONSE_WRITE_TIMEOUT_SECONDS
     idle                         75 s
-
-Connections count towards the limits from the moment of acceptance, including those that never complete TLS. A
-connection above a limit is reset, which is cheaper than any response, and the client tries another node. Certificate
-files are checked for each connection, so replacing them needs no restart.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import ipaddress
-import os
-import socket
-import struct
-from dataclasses import dataclass
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import aiohttp
-import structlog
 from aiohttp import StreamReader, web
 from aiohttp.http_parser import HttpRequestParser
 
 from holdfast import wire
+from holdfast_coordinator.http.server.connection_limits import SlotHoldingProtocol
 from holdfast_coordinator.http.server.fast_path import FAST_PATH_REQUEST_LINES
-from holdfast_coordinator.http.server.handshakes import accept_tls
 
 if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable
+    import asyncio
 
     from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.http.server.fast_path import FastPathRequest, HttpFastPath
-    from holdfast_coordinator.http.server.handshake_scheduler import HandshakeScheduler
-    from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
-
-log = structlog.get_logger("holdfast.http")
-
-ACCEPT_BATCH_MAX: Final = 128
-"""Maximum connections accepted per event loop iteration, so that a flood cannot starve existing clients."""
-
-ACCEPT_RETRY_SECONDS: Final = 0.1
-"""Delay before accepting connections again after running out of file descriptors or memory."""
 
 RESPONSE_WRITE_TIMEOUT_SECONDS: Final = 30.0
 """Time allowed for a client to read a buffered response: enough for 1,000 locks over a poor mobile link."""
@@ -57,94 +32,13 @@ RESPONSE_WRITE_TIMEOUT_SECONDS: Final = 30.0
 HEADER_GRACE_ITERATIONS: Final = 16
 """Extra event loop iterations before a header timeout takes effect; received data reaches its handler within six."""
 
-IPV6_NETWORK_BITS: Final = 64
-"""Length of the IPv6 prefix whose addresses count as a single client."""
-
-DISCARD_BYTES_MAX: Final = 256 * 1024
-"""The most unread data that is discarded when a stalled node disconnects a client."""
-
 PIPELINED_BYTES_MAX: Final = 64 * 1024
 """Bytes buffered behind a fast-path request at which reading pauses. Until then, a waiter's disconnect is noticed at once."""
 
 END_OF_HEADERS: Final = b"\r\n\r\n"
 
-REASON_CONNECTION_LIMIT: Final = "connections_max"
-REASON_PER_PEER_LIMIT: Final = "connections_per_peer_max"
-REASON_TLS_FAILED: Final = "tls_failed"
 REASON_HEADER_TIMEOUT: Final = "head_read_ms_max"
 REASON_WRITE_TIMEOUT: Final = "answer_not_taken"
-
-
-class ConnectionLimiter:
-    """A limit on open connections, in total and per client address.
-
-    `on_dropped` is called with the reason whenever a connection is rejected or aborted.
-    """
-
-    def __init__(
-        self,
-        total_max: int,
-        per_peer_max: int,
-        on_dropped: Callable[[str], object] = lambda _: None,
-    ) -> None:
-        self._total_max = total_max
-        self._per_peer_max = per_peer_max
-        self._by_peer: dict[str, int] = {}
-        self.on_dropped = on_dropped
-        self.count = 0
-
-    def try_reserve_slot(self, peer: str) -> bool:
-        """Reserve a connection slot for `peer`, or report the exceeded limit and return False."""
-        peer_count = self._by_peer.get(peer, 0)
-        if self.count >= self._total_max or peer_count >= self._per_peer_max:
-            self.on_dropped(
-                REASON_CONNECTION_LIMIT if self.count >= self._total_max else REASON_PER_PEER_LIMIT
-            )
-            return False
-        self._by_peer[peer] = peer_count + 1
-        self.count += 1
-        return True
-
-    def release_slot(self, peer: str) -> None:
-        """Release a connection slot that was reserved for `peer`."""
-        self.count -= 1
-        remaining = self._by_peer[peer] - 1
-        if remaining:
-            self._by_peer[peer] = remaining
-        else:
-            del self._by_peer[peer]
-
-    def measure_usage(self) -> dict[str, tuple[int, int]]:
-        """Return the usage and the maximum of both limits by name; the per-peer usage is that of the busiest peer."""
-        return {
-            REASON_CONNECTION_LIMIT: (self.count, self._total_max),
-            REASON_PER_PEER_LIMIT: (max(self._by_peer.values(), default=0), self._per_peer_max),
-        }
-
-
-def normalize_peer_address(peername: Any) -> str:
-    """Return the IPv4 address or IPv6 network under which a socket's peer counts towards connection limits."""
-    try:
-        address = ipaddress.ip_address(str(peername[0]).partition("%")[0])
-    except (ValueError, TypeError, IndexError):
-        return ""
-    if isinstance(address, ipaddress.IPv6Address):
-        if address.ipv4_mapped is not None:
-            return str(address.ipv4_mapped)
-        return str(ipaddress.IPv6Network((address, IPV6_NETWORK_BITS), strict=False))
-    return str(address)
-
-
-class SlotHoldingProtocol(asyncio.Protocol):
-    """The base protocol of HTTP and Redis connections that occupy a slot in the connection limiter.
-
-    A subclass sets `was_established` in `connection_made` and calls `release_slot` in `connection_lost`. If the TLS
-    handshake fails, the listener releases the slot instead.
-    """
-
-    connection_limiter: ConnectionLimiter
-    release_slot: Callable[[], object]
-    was_established = False
 
 
 FAST_PATH_AIOHTTP_VERSION: Final = "3.14."
@@ -199,6 +93,8 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the timeout for the first request's headers."""
         self.was_established = True
+        if self.guest is not None:
+            self.fast_path = None  # it would bypass the middleware that restricts guests
         super().connection_made(transport)
         self._start_header_timer()
 
@@ -394,138 +290,3 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
         if transport is not None:
             self.connection_limiter.on_dropped(reason)
             transport.abort()
-
-
-@dataclass(eq=False, repr=False)
-class ConnectionListener:
-    """Listening sockets that apply connection limits and TLS before handing a client to a protocol."""
-
-    _limiter: ConnectionLimiter
-    _protocol_factory: Callable[[], SlotHoldingProtocol]
-    _certificate: ReloadingServerTlsContext | None
-    _scheduler: HandshakeScheduler
-
-    def __post_init__(self) -> None:
-        self._sockets: list[socket.socket] = []
-        self._handshakes: set[asyncio.Task[None]] = set()
-        self._is_closed = False
-        self._clients: dict[socket.socket, Any] = {}
-        """The sockets of the connected clients, with their peer addresses."""
-        self.tls_context: ssl.SSLContext | None = (
-            None if self._certificate is None else self._certificate.contexts()
-        )
-        """The TLS context of the latest connection, which is available without reading a file."""
-
-    @property
-    def sockets(self) -> tuple[socket.socket, ...]:
-        """The listening sockets, which do not block."""
-        return tuple(self._sockets)
-
-    @property
-    def port(self) -> int:
-        """The TCP port that the listener is bound to."""
-        port: int = self._sockets[0].getsockname()[1]
-        return port
-
-    async def open(self, host: str, port: int, backlog: int) -> None:
-        """Bind to `host` and `port` and start accepting connections, raising `OSError` on failure."""
-        # asyncio only resolves and binds. Accepting here lets a connection be counted before TLS starts;
-        # upgrading an existing transport instead could lose handshake bytes that were already read.
-        server = await asyncio.get_running_loop().create_server(
-            asyncio.Protocol, host, port, start_serving=False
-        )
-        sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in server.sockets]
-        self._sockets += sockets
-        server.close()
-        for each in sockets:
-            each.setblocking(False)
-            each.listen(backlog)
-            self._start_accepting(each)
-
-    def close(self) -> None:
-        """Stop accepting connections and cancel TLS handshakes, leaving established connections open; safe to call twice."""
-        loop = asyncio.get_running_loop()
-        self._is_closed = True
-        while self._sockets:
-            listening = self._sockets.pop()
-            loop.remove_reader(listening)
-            listening.close()
-        for task in self._handshakes:
-            loop.call_soon(task.cancel)  # the task must start first, to own its socket
-
-    def serve_connection(self, raw: socket.socket, address: Any) -> None:
-        """Serve a connection accepted from one of `sockets`, or reset it if it exceeds a limit or the listener is closed."""
-        loop = asyncio.get_running_loop()
-        raw.setblocking(False)
-        peer = normalize_peer_address(address)
-        if self._is_closed or not self._limiter.try_reserve_slot(peer):
-            loop.call_soon(_reset_socket, raw)
-            return
-        self._clients[raw] = address
-        task = loop.create_task(self._establish_connection(raw, peer))
-        self._handshakes.add(task)
-        task.add_done_callback(self._handshakes.discard)
-
-    def disconnect_clients(self) -> None:
-        """Shut down all client connections. Another thread may call this while the event loop is blocked."""
-        for raw, address in self._clients.copy().items():
-            # The loop may resume, close the socket and reuse its descriptor; hence the duplicate and the address check.
-            with contextlib.suppress(OSError), raw.dup() as duplicate:
-                if duplicate.getpeername() == address:
-                    _shut_down_socket(duplicate)
-
-    def _start_accepting(self, listening: socket.socket) -> None:
-        if not self._is_closed:
-            asyncio.get_running_loop().add_reader(listening, self._accept_connections, listening)
-
-    def _accept_connections(self, listening: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
-        for _ in range(ACCEPT_BATCH_MAX):
-            try:
-                raw, address = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionError):
-                return  # the queue is empty, or the client has disconnected
-            except OSError as error:
-                log.warning("cannot_accept", reason=error.strerror or str(error))
-                loop.remove_reader(listening)
-                loop.call_later(ACCEPT_RETRY_SECONDS, self._start_accepting, listening)
-                return
-            self.serve_connection(raw, address)
-
-    async def _establish_connection(self, raw: socket.socket, peer: str) -> None:
-        connection = self._protocol_factory()
-        connection.connection_limiter = self._limiter
-        connection.release_slot = lambda: self._release_client(raw, peer)
-        try:
-            if self._certificate is None:
-                await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, raw)
-            else:
-                load_context = partial(self._load_tls_context, self._certificate)
-                await accept_tls(raw, connection, load_context, self._scheduler)
-        except OSError:  # handshake failure, disconnect or timeout
-            self._limiter.on_dropped(REASON_TLS_FAILED)
-        finally:
-            if not connection.was_established:
-                self._release_client(raw, peer)
-
-    def _load_tls_context(self, certificate: ReloadingServerTlsContext) -> ssl.SSLContext:
-        self.tls_context = certificate.contexts()
-        return self.tls_context
-
-    def _release_client(self, raw: socket.socket, peer: str) -> None:
-        self._clients.pop(raw, None)
-        self._limiter.release_slot(peer)
-
-
-def _shut_down_socket(raw: socket.socket) -> None:
-    """End a connection without closing its descriptor, and discard the requests that the client will now send elsewhere."""
-    raw.shutdown(socket.SHUT_RDWR)
-    # Discard all or nothing, so that the event loop never reads from the middle of a request.
-    if len(raw.recv(DISCARD_BYTES_MAX, socket.MSG_PEEK)) < DISCARD_BYTES_MAX:
-        raw.recv(DISCARD_BYTES_MAX)
-
-
-def _reset_socket(raw: socket.socket) -> None:
-    """Close a socket with a TCP reset by setting a linger time of zero."""
-    with raw:
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
