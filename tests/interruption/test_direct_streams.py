@@ -374,6 +374,7 @@ def test_thread_shares_the_loops_stream_while_another_thread_opens_its_own(hf, m
         return connect(*arguments)
 
     monkeypatch.setattr(direct_stream, "_connect", connect_slowly)
+    monkeypatch.setattr(thread_streams, "TURN_WAIT_FRACTION", 0.0)
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(cycle, hf, "first")
         assert has_begun.wait(PATIENCE_SECONDS)

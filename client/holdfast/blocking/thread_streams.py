@@ -35,6 +35,8 @@ IDLE_SECONDS_MAX: Final = 20.0
 """The idle time after which a stream is not used again. A node pings after 30 s, and no thread would be there to reply."""
 STREAMS_MAX: Final = 32
 """The maximum number of streams of one client. Further threads share the event loop's connection."""
+TURN_WAIT_FRACTION: Final = 0.1
+"""The part of the hedge delay for which a thread waits for its turn to open a stream: several handshakes in one data centre."""
 RETRY_SECONDS_MIN: Final = 0.25
 """The initial backoff after a failure to open a stream. The backoff doubles with each further failure."""
 RETRY_SECONDS_MAX: Final = 30.0
@@ -73,7 +75,8 @@ class ThreadStreams:
         self._local = threading.local()
         self._entitled: weakref.WeakSet[StreamSlot] = weakref.WeakSet()
         """The slots of the living threads that may have a stream."""
-        self._is_opening = False
+        self._opening = threading.RLock()
+        """The mutex of the thread that opens a stream. It is re-entrant, because a signal handler may make a call."""
         self._retry_at = -math.inf
         self._retry_seconds = RETRY_SECONDS_MIN
 
@@ -92,14 +95,13 @@ class ThreadStreams:
         slot.last_call_at = now
         if parent is None or slot.calls <= CALLS_BEFORE_OPENING or not self._may_open(slot, now):
             return None
-        if self._is_opening:
-            return None
         slot.calls = 0
+        if not self._opening.acquire(timeout=HEDGE_DELAY_SECONDS * TURN_WAIT_FRACTION):
+            return None
         try:
-            self._is_opening = True
             stream = self._open_stream(parent, now)
         finally:
-            self._is_opening = False
+            self._opening.release()
         return None if stream is None else (slot, stream)
 
     def close(self) -> None:
