@@ -153,6 +153,15 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
             path, nodes, listen, secret=secret is not None, access=access_rules is not None
         )
     warnings += config_nodes.topology_warnings(nodes)
+    exposures = tuple(
+        exposure.find_exposures(
+            announced_and_listening,
+            insecure=insecure,
+            tls=raw.http_tls is not None,
+            access=access_rules is not None,
+        )
+    )
+    warnings += [each.detail for each in exposures]
     # Public on purpose: this secret only keeps two clusters on one machine from connecting to each other.
     well_known = Secret(f"holdfast loopback {raw.cluster}".encode())
     config = ClusterConfig(
@@ -181,7 +190,8 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
         console=raw.console,
         redis_databases=raw.redis_databases,
         history=bounds.validate_history(path, raw.history),
-        concerns=_find_concerns(text, raw, announced_and_listening, (primary, secondary)),
+        concerns=_find_concerns(text, raw, announced_and_listening, (primary, secondary))
+        + exposures,
         listen=listen,
     )
     # Last, because the checks above explain the empty values that they refuse more precisely.
@@ -204,12 +214,6 @@ def _find_concerns(
     lines = setting_paths.find_setting_lines(text, [each.setting for each in found])
     return (
         *(dataclasses.replace(each, line=line) for each, line in zip(found, lines, strict=True)),
-        *exposure.find_exposures(
-            nodes,
-            insecure=raw.insecure is not None,
-            tls=raw.http_tls is not None,
-            access=raw.access is not None,
-        ),
         *concerns.find_plaintext_raft(nodes, has_tls=raw.raft_tls is not None),
     )
 

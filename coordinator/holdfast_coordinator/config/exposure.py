@@ -71,7 +71,7 @@ def find_exposures(
     The Redis port takes the same tokens as the HTTP port, and `http_tls` encrypts both.
     """
     if insecure:
-        yield Concern("insecure", "$.insecure", f"is set: {INSECURE}")
+        yield Concern("insecure", "$.insecure", f"insecure is set: {INSECURE}")
     exposed: dict[str, Address] = {}
     for node in nodes:
         for port, address in (("HTTP", node.http), ("Redis", node.redis)):
@@ -80,7 +80,7 @@ def find_exposures(
     if exposed and access and not tls:
         ports = " and ".join(f"the {port} port {address}" for port, address in exposed.items())
         detail = (
-            f"is not set, so bearer tokens and lock keys are sent unencrypted to {ports}; set it, unless a proxy or "
+            f"bearer tokens and lock keys are sent unencrypted to {ports}: set http_tls, unless a proxy or "
             "the network encrypts them"
         )
         yield Concern("plaintext_tokens", "$.http_tls", detail)

@@ -338,12 +338,13 @@ class ClusterConfig:
     """This machine's `HOLDFAST_LISTEN`. Unlike `nodes`, it is never sent to a peer or a client."""
 
     def list_warnings(self) -> list[str]:
-        """Return all warning messages: `warnings`, followed by each item of `concerns` with its file, line and setting."""
+        """Return all warning messages: `warnings`, followed by each further item of `concerns` with its file, line and setting."""
         return [
             *self.warnings,
             *(
                 str(ConfigError(self.file, each.setting, each.detail, each.line))
                 for each in self.concerns
+                if each.detail not in self.warnings
             ),
         ]
 

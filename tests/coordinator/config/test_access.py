@@ -265,8 +265,8 @@ def test_insecure_mode_needs_the_exact_confirmation_phrase_and_produces_a_warnin
 ) -> None:
     (warning,) = (
         each
-        for each in loaded(tmp_path, raw(http, raft, insecure=INSECURE)).list_warnings()
-        if "$.insecure" in each
+        for each in loaded(tmp_path, raw(http, raft, insecure=INSECURE)).warnings
+        if "one node" not in each
     )
     assert INSECURE in warning
     for words in ("yes", True, "true", INSECURE.upper()):
@@ -279,11 +279,11 @@ def test_identities_without_tls_warn_unless_on_loopback(tmp_path: Path) -> None:
     This is not an error, because a proxy or the network may provide the encryption.
     """
     content = raw("10.0.0.1:7601", secret=SECRET, access=access())
-    assert any("are sent unencrypted" in each for each in loaded(tmp_path, content).list_warnings())
+    assert any("are sent unencrypted" in each for each in loaded(tmp_path, content).warnings)
     content["http_tls"] = TLS
-    assert not any("unencrypted" in each for each in loaded(tmp_path, content).list_warnings())
+    assert not any("unencrypted" in each for each in loaded(tmp_path, content).warnings)
     here = loaded(tmp_path, raw(access=access()))
-    assert not any("unencrypted" in each for each in here.list_warnings())
+    assert not any("unencrypted" in each for each in here.warnings)
 
 
 # -- anything at all -------------------------------------------------------------------------------------------------------

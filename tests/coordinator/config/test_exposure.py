@@ -43,7 +43,7 @@ def load_node(tmp_path):
 def test_public_client_port_is_a_concern_only_without_tls(load_node, exposed, ports):
     config = load_node(GUARDED, **exposed)
     assert config.summarize_concerns() == {"plaintext_tokens": ["http_tls"]}
-    assert f"are sent unencrypted to {ports};" in config.list_warnings()[-1]
+    assert sum(f"are sent unencrypted to {ports}:" in each for each in config.list_warnings()) == 1
     assert load_node(GUARDED | TLS, **exposed).concerns == ()
 
 

@@ -17,7 +17,7 @@ import pytest
 import yaml
 from deploy_files import KIT, ROOT, run
 
-from holdfast_coordinator.config import ENV_SECRET, load
+from holdfast_coordinator.config import ENV_SECRET, INSECURE, load
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -188,7 +188,7 @@ def test_compose_bind_mount_sources_exist() -> None:
 
 def test_compose_cluster_config_is_valid() -> None:
     config = load(KIT / "compose" / "cluster.yml", {ENV_SECRET: SECRET})
-    assert config.warnings == ()
+    assert config.warnings == (f"insecure is set: {INSECURE}",)
     assert config.summarize_concerns() == {"insecure": ["insecure"], "plaintext_raft": ["raft_tls"]}
     assert [node.name for node in config.nodes] == ["n1", "n2", "n3"]
 
