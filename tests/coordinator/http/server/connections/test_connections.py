@@ -209,6 +209,7 @@ async def test_connections_beyond_connections_max_are_refused(
     held = [await connect(caller.port, peer=THERE) for _ in range(2)]
     for peer in (THERE, "127.0.0.3"):
         reader, writer = await connect(caller.port, peer=peer)
+        writer.write(b"GET /v1/stream HTTP/1.1\r\nHost: n\r\n\r\n")
         assert await ended(reader) == b""
         writer.close()
     assert await ends_of(caller) == {"connections_max": 2.0}
