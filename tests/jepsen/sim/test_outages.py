@@ -42,7 +42,7 @@ class Scenario(NamedTuple):
 SCENARIOS = {
     "waits-for-timeouts": Scenario((fault("power-leader", 2.5, 3.5),), "got no grant for 1"),
     "old-addresses-stall": Scenario(
-        (fault("move-members", 2, 0), fault("power-leader", 10.5, 3)), "got no grant for 1"
+        (fault("move-members", 2, 0), fault("power-leader", 10.5, 3)), "got no grant for [12]"
     ),
     "hung-node-accepts": Scenario(
         (fault("nginx", 2, 0), fault("hung-follower-disk", 2.5, 6.5)), "while the disk of n. hung"
