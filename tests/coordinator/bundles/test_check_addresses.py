@@ -161,11 +161,6 @@ def test_name_is_refused_if_one_of_its_addresses_is_absent(write_files, monkeypa
     assert "warning: n1 cannot start until" in capsys.readouterr().err
 
 
-def test_name_that_resolves_to_one_address_twice_is_refused(write_files, monkeypatch):
-    fake_names(monkeypatch, {"a.example": [HERE, HERE]})
-    assert f"resolves to {HERE} twice" in find_refusal(write_files("a.example"))
-
-
 def test_name_is_accepted_if_the_system_lacks_the_family_of_one_address(write_files, monkeypatch):
     class OnlyIpv4(socket.socket):
         def __init__(self, family, *arguments):

@@ -103,7 +103,9 @@ class ConnectionListener:
         server = await asyncio.get_running_loop().create_server(
             asyncio.Protocol, host, port, start_serving=False
         )
-        sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in server.sockets]
+        # uvloop binds twice if a name resolves to one address twice, and only one of those sockets could listen.
+        distinct = {each.getsockname(): each for each in server.sockets}.values()
+        sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in distinct]
         self._sockets += sockets
         server.close()
         for each in sockets:

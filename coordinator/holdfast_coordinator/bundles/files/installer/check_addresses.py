@@ -74,13 +74,13 @@ def is_on_this_machine(address: config.Address) -> bool:
     return False
 
 
-def resolve(host: str) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+def resolve(host: str) -> set[ipaddress.IPv4Address | ipaddress.IPv6Address]:
     """Return the IP addresses of `host`, or none if it does not resolve."""
     try:
         found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     except OSError:
-        return []  # `find_bind_error` reports that, if the node needs the name
-    return [ipaddress.ip_address(str(each[0]).partition("%")[0]) for *_, each in found]
+        return set()  # `find_bind_error` reports that, if the node needs the name
+    return {ipaddress.ip_address(str(each[0]).partition("%")[0]) for *_, each in found}
 
 
 def find_announced_versions(host: str) -> set[int]:
@@ -204,24 +204,11 @@ def _check_neighbour(name: str, addresses: Addresses, files: Path, setting: Path
         )
 
 
-def _check_repeated_addresses(name: str, addresses: Addresses) -> None:
-    """Exit if the host of a port for clients resolves to one address twice, because the node's two sockets would collide."""
-    for kind, address in addresses.items():
-        found = resolve(address.host)
-        repeated = [each for each in found if found.count(each) > 1]
-        if repeated and kind != "raft":
-            sys.exit(
-                f"{name} cannot listen on {address}, because that name resolves to {repeated[0]} twice; "
-                "remove one of its entries from /etc/hosts"
-            )
-
-
 def check_new_node(name: str, addresses: Addresses, files: Path) -> None:
     """Exit with the reason if a node that is not set up on this machine could not listen here."""
     for address in addresses.values():
         if error := find_bind_error(address.host, 0):
             _refuse_absent_address(name, files, address, error)
-    _check_repeated_addresses(name, addresses)
     for setting in sorted(files.glob("neighbours/*")):
         _check_neighbour(name, addresses, files, setting)
     for address in addresses.values():
