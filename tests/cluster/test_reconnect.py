@@ -134,7 +134,8 @@ async def fleet(tmp_path, new_cluster, monkeypatch):
         "holdfast.connection.hedging.HedgePolicy.try_leave_slow_node", lambda *_: False
     )
     for module in ("http", "stream.stream_transport"):
-        monkeypatch.setattr(f"holdfast.connection.{module}.CONNECT_SECONDS_MAX", PATIENCE_SECONDS)
+        for limit in ("CONNECT_SECONDS_MAX", "HANDSHAKE_SECONDS_MAX"):
+            monkeypatch.setattr(f"holdfast.connection.{module}.{limit}", PATIENCE_SECONDS)
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     certificate = authority.issue_cert("127.0.0.1")

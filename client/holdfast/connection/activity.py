@@ -1,6 +1,6 @@
 """The decision whether a client is busy, which is when the leader's endpoint is worth a new connection.
 
-A cluster's throughput bounds the number of busy clients, so they cannot crowd the leader as a whole fleet would.
+A cluster can serve only some hundred clients that call so often all the time, so they do not crowd the leader as a fleet would.
 This module has no clock and no I/O.
 """
 
@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-BUSY_CALLS: Final = 16
+BUSY_CALLS: Final = 32
 """The calls within `WINDOW_SECONDS` that make a client busy. A worker that starts up, or handles one message, makes fewer."""
-WINDOW_SECONDS: Final = 2.0
+WINDOW_SECONDS: Final = 4.0
 """The period in which calls are counted."""
 BUSY_MEMORY_SECONDS: Final = 15.0
 """How long a client stays busy after such calls. It outlasts a failover, and the pause between two switches to the leader."""
@@ -30,7 +30,7 @@ class Activity:
         self._window_ends_at = -math.inf
         self._busy_until = -math.inf
         self.on_busy: Callable[[], None] = lambda: None
-        """A callback that runs when a quiet client becomes busy, on the thread that records the call."""
+        """A callback that runs once in each period with many calls, on the thread that records the call."""
 
     def record_call(self, sent_at: float) -> None:
         """Count a call that was sent at `sent_at`. Renewals and probes are no calls, because nobody waits for them."""
@@ -39,10 +39,8 @@ class Activity:
             self._calls = 0
         self._calls += 1
         if self._calls == BUSY_CALLS:
-            was_busy = self.is_busy(sent_at)
             self._busy_until = self._window_ends_at + BUSY_MEMORY_SECONDS
-            if not was_busy:
-                self.on_busy()
+            self.on_busy()
 
     def is_busy(self, now: float) -> bool:
         """Return whether the client has recently made many calls."""

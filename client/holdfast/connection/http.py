@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 
 CONNECT_SECONDS_MAX: Final = 2.0
 """The TCP connect timeout. A host that is down never responds, and another endpoint may be available."""
+HANDSHAKE_SECONDS_MAX: Final = 6.0
+"""The timeout for opening a stream while a whole fleet may be doing so: about what is left of the default lease at a renewal."""
 RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The maximum response size, enough for a page of 1,000 locks with long keys, owners and queues."""
 KEEPALIVE_SECONDS: Final = 30.0
@@ -295,9 +297,10 @@ class HttpTransport:
                 resolver=self._resolver,
                 socket_factory=self._create_socket,
             )
+            seconds = HANDSHAKE_SECONDS_MAX if pool is PoolKind.STREAM else CONNECT_SECONDS_MAX
             session = self._sessions[pool] = aiohttp.ClientSession(
                 connector=connector,
-                timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS_MAX),
+                timeout=aiohttp.ClientTimeout(total=None, sock_connect=seconds),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 auto_decompress=True,
             )

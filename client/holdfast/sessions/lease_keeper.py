@@ -249,10 +249,7 @@ class LeaseKeeper:
         give_up_at = self._clock.now() + seconds
         try:
             final = await self._requester.send_and_retry(
-                request,
-                give_up_at=give_up_at,
-                try_seconds=seconds,
-                at_risk_at=self.lease.warning_due_at(),
+                request, give_up_at=give_up_at, try_seconds=seconds
             )
         except HoldfastError as error:
             log.debug(RENEWAL_FAILED_MESSAGE, error)

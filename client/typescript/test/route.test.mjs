@@ -11,8 +11,8 @@ import { sleep } from "./time.mjs";
 /** Return a client that has just become busy, and has learned what that can teach it. */
 async function connectBusy(cluster, urls = cluster.urls) {
   const hf = connect(urls, { ttlMs: 600_000 });
-  // With the opening of the session, the last release is the 17th request.
-  for (let count = 0; count < 8; count++) await cluster.cycle(hf);
+  // With the opening of the session, the last release is the 33rd request.
+  for (let count = 0; count < 16; count++) await cluster.cycle(hf);
   return hf;
 }
 
@@ -54,7 +54,7 @@ for (const [current, hint, expected] of [
     const endpoints = [current, "http://b", "https://b"].map((each) => new URL(each));
     const readStatus = (node) => (asked.push(node), { cancel() {} });
     const route = new Route(endpoints, readStatus);
-    range(16, () => route.recordRequest());
+    range(32, () => route.recordRequest());
     route.considerMove(hint);
     assert.deepEqual(asked, expected);
   });
@@ -173,8 +173,8 @@ test("a quiet client stays at its node whoever leads, and renewals do not make i
   const cluster = await startCluster(t, 2);
   const { hf } = await cluster.hold(1_000);
   for (cluster.leader of [2, 1, 2]) {
-    await sleep(2_001);
-    for (let count = 0; count < 7; count++) assert.deepEqual(await cluster.cycle(hf), [0]);
+    await sleep(4_001);
+    for (let count = 0; count < 15; count++) assert.deepEqual(await cluster.cycle(hf), [0]);
     await sleep(1_500);
   }
   assert.deepEqual(cluster.count("cluster"), [0, 0, 0]);
@@ -194,7 +194,7 @@ test("a busy client does not return home", async (t) => {
   const hf = await connectBusy(cluster);
   for (let burst = 0; burst < 8; burst++) {
     await sleep(10_000);
-    for (let count = 0; count < 8; count++) assert.deepEqual(await cluster.cycle(hf), [2]);
+    for (let count = 0; count < 16; count++) assert.deepEqual(await cluster.cycle(hf), [2]);
   }
 });
 

@@ -12,6 +12,7 @@ import aiohttp
 import msgpack
 import pytest
 
+from holdfast.connection.activity import BUSY_CALLS
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.stream.stream_transport import StreamTransport
@@ -93,6 +94,12 @@ class Network:
     async def send_once(self, endpoint, request, *, seconds):
         return Response({"by": "http"}, self.clock.now(), endpoint)
 
+    async def confirm_member(self, endpoint):
+        return self.leader is not None
+
+    async def confirm_leader(self, endpoint):
+        return self.leader == endpoint
+
     def long_lived_http_session(self):
         return self
 
@@ -118,6 +125,12 @@ class Network:
         for each in self.pending[endpoint][:1]:
             each.set_exception(error) if error else each.set_result(None)
         await settle()
+
+    async def time_out(self, endpoint):
+        """Let the pending handshake time out, and also the check whether the endpoint answers plain HTTP."""
+        for _ in range(2):
+            await self.finish(endpoint, TimeoutError())
+            assert len(self.pending[endpoint]) <= 1
 
     async def connect(self, endpoint):
         call = await self.renew(endpoint)
@@ -164,10 +177,7 @@ async def test_client_never_has_two_pending_handshakes_for_one_endpoint(network,
     async def probe(endpoint):
         await network.start(transport.probe(endpoint, seconds=NEVER))
 
-    steps = [
-        *(network.renew, network.renew, network.finish, hedge, cancel, probe),
-        lambda endpoint: network.finish(endpoint, TimeoutError()),
-    ]
+    steps = [network.renew, network.renew, network.finish, network.time_out, hedge, cancel, probe]
     for _ in range(60):
         await chance.choice(steps)(chance.choice(NODES))
         await settle()
@@ -195,16 +205,32 @@ async def test_hedge_opens_a_further_connection_through_a_proxy(clock, proxies):
         assert hedge.result().body == {"by": "http"}
 
 
-async def test_handshake_that_times_out_is_followed_by_another_stream_and_not_by_http(network):
+async def test_after_an_outage_one_handshake_goes_on_and_the_others_start_anew(network):
+    first_round = [await network.renew(each) for each in NODES]
+    for _ in range(3):
+        later_round = [await network.renew(each) for each in NODES]
+    assert network.begun == {NODES[0]: 4, NODES[1]: 1, NODES[2]: 4}
+    assert isinstance(first_round[0].exception(), NotSent)
+    for each in NODES:
+        await network.finish(each)
+    assert [each.result().code for each in (later_round[0], first_round[1], later_round[2])] == [
+        None
+    ] * 3
+
+
+async def test_node_that_answers_neither_a_stream_nor_http_gets_another_stream_next(network):
     await network.connect(NODES[0])
     call = await network.renew(NODES[1])
-    await network.finish(NODES[1], TimeoutError())
+    await network.time_out(NODES[1])
     assert isinstance(call.exception(), NotSent)
     await network.connect(NODES[1])
     assert NODES[1] in network.transport.connections
 
 
-async def test_client_whose_proxies_swallow_every_upgrade_uses_http(network):
+@pytest.mark.parametrize("has_streamed", [False, True])
+async def test_client_uses_http_at_a_proxy_that_swallows_the_upgrade(network, has_streamed):
+    if has_streamed:
+        await network.connect(NODES[1])
     call = await network.renew(NODES[0])
     await network.finish(NODES[0], TimeoutError())
     await network.finish(NODES[0])
@@ -265,3 +291,37 @@ async def test_client_leaves_its_stream_only_for_a_home_that_knows_a_leader(
         returns,
         returns,
     )
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+async def test_old_stream_is_no_evidence_that_the_home_still_has_a_leader(network, has_leader):
+    home = network.endpoints.home
+    await network.connect(home)
+    network.endpoints.fail_over_from(home)
+    network.leader = network.leader if has_leader else None
+    for _ in range(2):
+        network.endpoints.record_success()
+        network.clock.advance(NEVER)
+    await settle()
+    assert (network.endpoints.current == home) == has_leader
+
+
+@pytest.mark.parametrize("still_leads", [True, False])
+async def test_busy_client_goes_back_to_the_leader_that_it_has_left_only_if_that_still_leads(
+    network, still_leads
+):
+    async def call_often():
+        network.clock.advance(NEVER)
+        for _ in range(BUSY_CALLS):
+            network.endpoints.activity.record_call(network.clock.now())
+        await settle()
+
+    leader = network.leader
+    for each in NODES:
+        await network.connect(each)
+    await call_often()
+    assert network.endpoints.current == leader
+    network.endpoints.switch_to(NODES[1])
+    network.leader = leader if still_leads else NODES[1]
+    await call_often()
+    assert (network.endpoints.current == leader) == still_leads

@@ -79,8 +79,16 @@ def test_client_is_busy_only_if_it_calls_often(calls_per_second, is_busy):
     times = [number / calls_per_second for number in range(1_000)]
     for each in times:
         counted.record_call(each)
-    assert (counted.is_busy(times[-1]), len(beginnings)) == (is_busy, is_busy)
+    assert (counted.is_busy(times[-1]), bool(beginnings)) == (is_busy, is_busy)
     assert not counted.is_busy(times[-1] + activity.WINDOW_SECONDS + activity.BUSY_MEMORY_SECONDS)
+
+
+def test_occasional_bursts_of_ten_lock_cycles_do_not_make_a_client_busy():
+    counted = Activity()
+    for began_at in range(0, 600, 10):
+        for _ in range(2 * 10):
+            counted.record_call(began_at)
+        assert not counted.is_busy(began_at)
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,8 @@ A TLS handshake costs a node as much as dozens of renewals, and the clients of a
 answered a slow handshake with further ones, the remaining nodes would never catch up. So a client opens no needless connection:
 
 * All requests and probes for an endpoint wait for one handshake. It is abandoned once nobody needs it.
+* An overdue handshake may be slow, or lost in an outage, and nothing tells which. While several are pending, the client keeps
+  one to its end, and starts any other anew when a request returns to it.
 * A stream to a node's own address is replaced only if it is silent, because the next one would reach the same node.
 
 Behind a proxy, a new connection is the only way past a frozen node, so there a hedge still opens one.
@@ -17,13 +19,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import aiohttp
 
 from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
-from holdfast.connection.http import CONNECT_SECONDS_MAX, RESPONSE_BYTES_MAX
+from holdfast.connection.http import CONNECT_SECONDS_MAX, HANDSHAKE_SECONDS_MAX, RESPONSE_BYTES_MAX
 from holdfast.connection.leader_endpoint import LeaderTracker
 from holdfast.connection.rebalancing import Rebalancer
 from holdfast.connection.stream.stream_connection import StreamConnection
@@ -56,6 +58,8 @@ RETRY_AFTER_REFUSAL_SECONDS: Final = 60.0
 RETRY_AFTER_FAILURE_SECONDS: Final = 5.0
 """How long to use plain HTTP after a transient failure to open a stream."""
 
+_Opening: TypeAlias = "asyncio.Task[StreamConnection | float]"
+
 
 class StreamTransport:
     """A transport that multiplexes requests over WebSocket streams. It belongs to one event loop."""
@@ -68,11 +72,13 @@ class StreamTransport:
         self._retired: set[StreamConnection] = set()
         """The connections that take no new requests and close after their last response."""
         self._closing: set[asyncio.Task[None]] = set()
-        self._abandoned: set[asyncio.Task[StreamConnection | float]] = set()
+        self._abandoned: set[_Opening] = set()
         """The handshakes that were cancelled, until they have closed their sockets."""
-        self._opening: dict[str, asyncio.Task[StreamConnection | float]] = {}
+        self._opening: dict[str, _Opening] = {}
         self._opening_since: dict[str, float] = {}
-        self._opening_waiters: Counter[asyncio.Task[StreamConnection | float]] = Counter()
+        self._opening_waiters: Counter[_Opening] = Counter()
+        self._kept_opening: _Opening | None = None
+        """The handshake that is not started anew, in case all are merely slow."""
         self._refused_until: dict[str, float] = {}
         self._has_streamed = False
         self._endpoints: Endpoints | None = None
@@ -220,10 +226,10 @@ class StreamTransport:
             return None
         opening = self._opening.get(endpoint)
         if opening is None:
-            opening = start_task(self._connect(endpoint), "stream")
-            self._opening[endpoint], self._opening_since[endpoint] = opening, self._clock.now()
-            opening.add_done_callback(lambda task: self._on_stream_open(endpoint, task))
-        elif self._may_bypass_handshake(endpoint) and self._is_handshake_overdue(endpoint):
+            opening = self._start_handshake(endpoint)
+        elif not self._may_bypass_handshake(endpoint):
+            opening = self._restart_handshake_if_due(endpoint)
+        elif self._is_handshake_overdue(endpoint):
             # A hedge must not wait for the same handshake, because a proxy may choose another node. The check keeps the
             # outcome definite if the address is silent. One request at a time goes this way, or a crowd of resent waiters
             # would each open a connection and starve the handshake.
@@ -237,9 +243,11 @@ class StreamTransport:
         finally:
             self._opening_waiters -= Counter([opening])
         if not opening.done():
-            raise _build_timeout_error(endpoint, seconds)
+            raise NotSent(f"{endpoint} cannot be reached in {seconds:.3g} s")
         if opening.cancelled():
-            raise ClientClosed("the client was closed")
+            if self._is_closed:
+                raise ClientClosed("the client was closed")
+            raise NotSent(f"{endpoint} did not complete its handshake")
         connection = opening.result()
         return None if isinstance(connection, float) else connection
 
@@ -252,6 +260,34 @@ class StreamTransport:
     def _is_handshake_overdue(self, endpoint: str) -> bool:
         return self._clock.now() >= self._opening_since[endpoint] + HEDGE_DELAY_SECONDS
 
+    def _start_handshake(self, endpoint: str, *, replaced: _Opening | None = None) -> _Opening:
+        async def connect() -> StreamConnection | float:
+            if replaced is not None:
+                await asyncio.wait({replaced})  # until its socket is closed
+            return await self._connect(endpoint)
+
+        opening = self._opening[endpoint] = start_task(connect(), "stream")
+        self._opening_since[endpoint] = self._clock.now()
+        opening.add_done_callback(lambda task: self._on_stream_open(endpoint, task))
+        return opening
+
+    def _restart_handshake_if_due(self, endpoint: str) -> _Opening:
+        """Return the endpoint's handshake, and start it anew if it is overdue and not the client's only one.
+
+        Raises:
+            NotSent: It is the overdue handshake that the client keeps, so the request should go on to another endpoint.
+        """
+        opening = self._opening[endpoint]
+        others_by_age = [each for each in self._opening.values() if each is not opening]
+        if opening.done() or not others_by_age or not self._is_handshake_overdue(endpoint):
+            return opening
+        if opening is self._kept_opening:
+            raise NotSent(f"{endpoint} has not completed its handshake")
+        if self._kept_opening not in others_by_age:
+            self._kept_opening = others_by_age[0]
+        self._abandon_handshake(endpoint)
+        return self._start_handshake(endpoint, replaced=opening)
+
     def _abandon_handshake_if_needless(self, endpoint: str) -> None:
         """Cancel the endpoint's handshake if nobody waits for it, and the client has a stream at its current endpoint.
 
@@ -261,12 +297,16 @@ class StreamTransport:
         if opening is None or opening in self._opening_waiters:
             return
         has_stream = self._endpoints is not None and self._endpoints.current in self.connections
-        if has_stream and opening.cancel():
-            del self._opening[endpoint]
-            self._abandoned.add(opening)
-            opening.add_done_callback(self._abandoned.discard)
+        if has_stream and not opening.done():
+            self._abandon_handshake(endpoint)
 
-    def _on_stream_open(self, endpoint: str, task: asyncio.Task[StreamConnection | float]) -> None:
+    def _abandon_handshake(self, endpoint: str) -> None:
+        opening = self._opening.pop(endpoint)
+        opening.cancel()
+        self._abandoned.add(opening)
+        opening.add_done_callback(self._abandoned.discard)
+
+    def _on_stream_open(self, endpoint: str, task: _Opening) -> None:
         if self._opening.get(endpoint) is task:
             del self._opening[endpoint]
         if task.cancelled() or task.exception() is not None:
@@ -289,23 +329,20 @@ class StreamTransport:
 
         A client that has a stream does not give it up for plain HTTP.
         """
-        if endpoint not in self.connections:
-            await self._open_connection(endpoint, CONNECT_SECONDS_MAX)
+        if endpoint in self.connections:  # the report of the leader may be as old as this stream
+            return await self._plain.confirm_leader(endpoint)
+        await self._open_connection(endpoint, CONNECT_SECONDS_MAX)
         if self.connections:
             return endpoint in self.connections
         return await self._plain.confirm_leader(endpoint)
 
     async def _try_home(self, endpoint: str) -> bool:
         """Return whether the node at `endpoint` responds and knows a leader, and open a stream there; may raise `NotSent`."""
-        connection = self.connections.get(endpoint) or await self._open_connection(
-            endpoint, CONNECT_SECONDS_MAX
-        )
+        if endpoint in self.connections:  # a node does not report that it has lost its leader
+            return await self._plain.confirm_member(endpoint)
+        connection = await self._open_connection(endpoint, CONNECT_SECONDS_MAX)
         if connection is None:
             return not self.connections and await self._plain.confirm_member(endpoint)
-        probed_at = self._clock.now()
-        if not await connection.probe(CONNECT_SECONDS_MAX):
-            self.distrust_connection(endpoint, probed_at)
-            return False
         is_leader = any(each.named_leader == connection.node for each in self.connections.values())
         return is_leader or bool(connection.named_leader)
 
@@ -332,8 +369,11 @@ class StreamTransport:
 
     async def _connect(self, endpoint: str) -> StreamConnection | float:
         """Return a new stream connection, or the seconds for which to use HTTP instead; may raise `NotSent`."""
+        expects_stream = self._has_streamed and not self._may_bypass_handshake(endpoint)
         try:
-            async with asyncio.timeout(CONNECT_SECONDS_MAX):
+            async with asyncio.timeout(
+                HANDSHAKE_SECONDS_MAX if expects_stream else CONNECT_SECONDS_MAX
+            ):
                 with suppress_root_spans():
                     socket = await self._plain.long_lived_http_session().ws_connect(
                         endpoint + stream_wire.STREAM_PATH,
@@ -353,12 +393,10 @@ class StreamTransport:
                 return connection
         except CONNECT_ERRORS as error:
             raise classify_connect_error(endpoint, error) from error
-        except TimeoutError as error:
+        except TimeoutError:
             # The host is down or busy, or a proxy has swallowed the upgrade. Only in the last case does plain HTTP help.
             if not self._may_bypass_handshake(endpoint):
-                if self._has_streamed:
-                    raise _build_timeout_error(endpoint, CONNECT_SECONDS_MAX) from error
-                await self._plain.require_reachable(endpoint, CONNECT_SECONDS_MAX)
+                await self._plain.require_reachable(endpoint, HANDSHAKE_SECONDS_MAX)
             log.info("opening a stream to %s timed out; falling back to plain HTTP", endpoint)
             return RETRY_AFTER_REFUSAL_SECONDS
         except (aiohttp.ClientError, OSError, ValueError, NoResponse) as error:
@@ -372,7 +410,3 @@ class StreamTransport:
         callback = self._push_callbacks.get(session)
         if callback is not None:
             callback(tokens)
-
-
-def _build_timeout_error(endpoint: str, seconds: float) -> NotSent:
-    return NotSent(f"{endpoint} cannot be reached in {seconds:.3g} s")

@@ -24,8 +24,8 @@ const PAUSE_MS = 10_000;
 /** Enough for a new connection with TLS. */
 const CHECK_TIMEOUT_MS = 2_000;
 /** A client is busy after this many requests within `BUSY_WINDOW_MS`. At a lower rate, the hop costs it under 1 % of its time. */
-const BUSY_REQUESTS = 16;
-const BUSY_WINDOW_MS = 2_000;
+const BUSY_REQUESTS = 32;
+const BUSY_WINDOW_MS = 4_000;
 /** A client stays busy for this long, which outlasts an election and a `PAUSE_MS`. */
 const BUSY_MEMORY_MS = 15_000;
 /** The range of the delay before a return. It lets a restarted node settle, and spreads the handshakes of a fleet. */
