@@ -250,7 +250,10 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
     def connection_lost(self, exc: BaseException | None) -> None:
         """Abandon any fast-path request, cancel the timers and release the connection slot."""
         self._abandon_fast_request()
-        super().connection_lost(exc)  # may start the write timer, so cancel afterwards
+        self.transport = (
+            None  # nothing is left to send, and a closed TLS transport of asyncio fails when asked
+        )
+        super().connection_lost(exc)
         for timer in (self._header_timer, self._write_timer):
             if timer is not None:
                 timer.cancel()

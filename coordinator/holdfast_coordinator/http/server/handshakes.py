@@ -141,7 +141,7 @@ class _EarlyData(asyncio.Protocol):
 class _HandshakeGate(asyncio.Protocol):
     """The protocol of a socket during its handshake, which passes received bytes to TLS only in a step of the scheduler.
 
-    The end of the client's data closes the socket, and withdraws the waiting step.
+    Until the client has answered the node, the end of its data closes the socket, and withdraws the waiting step.
     """
 
     _transport: asyncio.Transport
@@ -151,6 +151,7 @@ class _HandshakeGate(asyncio.Protocol):
         self._tls: asyncio.BufferedProtocol | None = None
         self._held = bytearray()
         self._steps_taken = 0
+        self._has_eof = False
 
     async def run_handshake(self, context: ssl.SSLContext, protocol: asyncio.Protocol) -> None:
         """Complete the handshake and connect `protocol`, or else close the socket and raise `OSError`."""
@@ -178,6 +179,12 @@ class _HandshakeGate(asyncio.Protocol):
             self._transport.pause_reading()
         self._request_step()
 
+    def eof_received(self) -> bool:
+        """Keep the socket open if the client has sent more than its hello, which may be a whole request."""
+        self._has_eof = True
+        self._close_soon_if_no_bytes_can_follow()
+        return self._steps_taken + bool(self._held) > 1
+
     def pause_writing(self) -> None:
         if self._tls is not None:
             self._tls.pause_writing()
@@ -204,7 +211,8 @@ class _HandshakeGate(asyncio.Protocol):
             server_side=True,
             ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_SECONDS,
         )
-        if secured is None or early.has_eof or self._transport.is_closing():
+        has_left_without_request = early.has_eof and not early.data
+        if secured is None or has_left_without_request or self._transport.is_closing():
             raise HandshakeAbandonedError
         return secured
 
@@ -234,6 +242,17 @@ class _HandshakeGate(asyncio.Protocol):
         if not self._transport.is_closing():
             self._transport.resume_reading()
             self._pass_held_bytes()
+            self._close_soon_if_no_bytes_can_follow()
+
+    def _close_soon_if_no_bytes_can_follow(self) -> None:
+        """Close the socket unless its last bytes have completed the handshake, in which case `run_handshake` resumes first."""
+
+        def close_if_unfinished() -> None:
+            if not self._transport.is_closing() and self._transport.get_protocol() is self:
+                self._transport.close()
+
+        if self._has_eof and not self._held:
+            asyncio.get_running_loop().call_soon(close_if_unfinished)
 
     def _pass_held_bytes(self) -> None:
         while self._tls is not None and self._held and not self._transport.is_closing():

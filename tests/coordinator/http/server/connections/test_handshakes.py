@@ -316,6 +316,21 @@ async def test_client_that_leaves_right_after_its_handshake_frees_its_slot(
     await until(lambda: scene.http.connection_limiter.count == 0)
 
 
+@pytest.mark.parametrize("iterations", range(6))
+async def test_request_is_served_although_its_client_stops_sending_at_once(
+    scene: Scene, iterations: int
+) -> None:
+    client = scene.connect(scene.redis.port)
+    client.raw.sendall(client.hello)
+    last_message = await client.prepare_last_message(HELLO)
+    with scene.overloaded():
+        client.raw.sendall(last_message)
+        client.raw.shutdown(socket.SHUT_WR)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+    assert b"proto" in await client.read()
+
+
 @pytest.mark.parametrize("iterations", range(4))
 async def test_many_requests_that_follow_the_handshake_at_once_arrive_in_order(
     scene: Scene, iterations: int
