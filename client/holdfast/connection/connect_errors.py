@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
+from holdfast import wire
 from holdfast.connection.transport import NotSent
 from holdfast.reading.certificate_dates import earliest_expiry_ms
 from holdfast.runtime.posix import HAS_POSIX
@@ -55,6 +56,12 @@ def classify_connect_error(endpoint: str, error: Exception) -> NotSent:
             message, is_lasting=True, may_be_starting=True, remedy=local_cluster_hint(endpoint)
         )
     return NotSent(message)
+
+
+def require_room(endpoint: str, health: aiohttp.ClientResponse) -> None:
+    """Raise `NotSent` if a health check shows a full node. It would reset the next request, whose outcome would then be unknown."""
+    if limit := health.headers.get(wire.HEADER_FULL):
+        raise NotSent(f"{endpoint} accepts no further connection; it has reached its {limit}")
 
 
 def classify_probe_error(endpoint: str, error: Exception, tls: ssl.SSLContext | None) -> NotSent:

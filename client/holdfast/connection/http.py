@@ -125,7 +125,8 @@ class HttpTransport:
             # With TLS 1.3 the client sends its request before the node checks the certificate. A rejection closes the
             # connection without a response, which would look like an unknown outcome.
             if endpoint.startswith("https:"):
-                await self._check_health(session, endpoint, seconds)
+                needs_room = type(request) in _POOL_BY_REQUEST
+                await self._check_health(session, endpoint, seconds, needs_room=needs_room)
             self._probed.add(endpoint)
             self.refresh_headers()
         headers = common_headers = self._headers
@@ -193,9 +194,14 @@ class HttpTransport:
         """Do nothing: an unanswered request occupies its HTTP connection, so the next request uses another connection anyway."""
 
     async def _check_health(
-        self, session: aiohttp.ClientSession, endpoint: str, seconds: float
+        self,
+        session: aiohttp.ClientSession,
+        endpoint: str,
+        seconds: float,
+        *,
+        needs_room: bool = True,
     ) -> int:
-        """Return the HTTP status of the endpoint's health check, or raise `NotSent`."""
+        """Return the HTTP status of the endpoint's health check, or raise `NotSent`. A full node still serves some reads."""
         try:
             with suppress_root_spans():
                 async with (
@@ -203,6 +209,8 @@ class HttpTransport:
                     session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
                 ):
                     await _read_body(response, RESPONSE_BYTES_MAX)
+                    if needs_room:
+                        connect_errors.require_room(endpoint, response)
                     return response.status
         except connect_errors.CONNECT_ERRORS as error:
             raise connect_errors.classify_connect_error(endpoint, error) from error

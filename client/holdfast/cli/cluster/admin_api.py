@@ -263,7 +263,7 @@ class _AdminTransport:
         call = cast("AdminRequest", request)
         self._untried.discard(endpoint)
         try:
-            await self._require_reachable(endpoint)
+            await self._require_reachable(endpoint, needs_room=call.method != "GET")
             response = await self._exchange(endpoint, call)
         except (NotSent, NoResponse) as failure:
             self._on_failure(endpoint, str(failure))
@@ -299,8 +299,8 @@ class _AdminTransport:
         if is_unsafe or not (self._untried or awaits_leader):
             self.ended.set_result(str(self.error))
 
-    async def _require_reachable(self, endpoint: str) -> None:
-        """Raise `NotSent` unless the endpoint responds to a health check.
+    async def _require_reachable(self, endpoint: str, *, needs_room: bool) -> None:
+        """Raise `NotSent` unless the endpoint responds to a health check. A full node still serves some reads.
 
         A frozen node accepts connections and may execute a request later. Sending to it would make a retry on another node unsafe.
         """
@@ -312,8 +312,9 @@ class _AdminTransport:
         try:
             async with self._http.get(
                 endpoint + wire.HEALTH_PATH, timeout=timeout, allow_redirects=False
-            ):
-                return
+            ) as reply:
+                if needs_room:
+                    connect_errors.require_room(endpoint, reply)
         except connect_errors.CONNECT_ERRORS as error:
             raise connect_errors.classify_connect_error(endpoint, error) from error
         except TimeoutError as error:
