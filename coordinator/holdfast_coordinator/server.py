@@ -221,6 +221,9 @@ async def _serve(
         # This node keeps serving clients as a follower until its listeners close.
         handed_over = await engine.admin.hand_over_leadership(LEADERSHIP_TRANSFER_SECONDS)
         log.info("stopping", node=name, reason=stop.result(), leads_no_more=handed_over)
+        # Without TLS a reconnect is cheap, and a node that still leads has no other node to take its clients.
+        if handed_over and config.http_tls is not None:
+            await http.drain()
     reason = engine.failed.exception() if engine.failed.done() else None
     if reason is not None:
         log.error("node_failed", node=name, reason=str(reason))

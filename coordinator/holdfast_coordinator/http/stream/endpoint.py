@@ -7,6 +7,7 @@ leader or members changed or leases were lost. `connection` handles the individu
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Final
 
 from aiohttp import hdrs, web
@@ -31,6 +32,25 @@ CONNECTIONS_PER_ITERATION: Final = 100
 
 SESSIONS_PER_ITERATION: Final = 2_000
 """Sessions checked for loss per event loop iteration, which takes about 1 ms."""
+
+DRAIN_STREAMS_MIN: Final = 200
+"""Streams that a stopping node may close at once. With TLS, the other nodes take their clients in about a second."""
+
+DRAIN_STREAMS_PER_SECOND: Final = 100
+"""The pace at which it closes further streams, which costs each of two other nodes a fifth of a core."""
+
+DRAIN_SECONDS_MAX: Final = 7.0
+"""The longest time for that, whatever the pace must then be. `holdfast up` gives a node 10 s to stop, and systemd 30 s."""
+
+DRAIN_STEP_SECONDS: Final = 0.1
+
+
+def plan_drain(streams: int) -> list[int]:
+    """Return how many streams a stopping node closes in each step, so that `DRAIN_STREAMS_MIN` are left in the end."""
+    excess = max(streams - DRAIN_STREAMS_MIN, 0)
+    seconds = min(excess / DRAIN_STREAMS_PER_SECOND, DRAIN_SECONDS_MAX)
+    steps = math.ceil(seconds / DRAIN_STEP_SECONDS)
+    return [(excess + step) // steps for step in range(steps)]
 
 
 class StreamEndpoint:
@@ -78,6 +98,16 @@ class StreamEndpoint:
             self._connections.discard(connection)
             connection.on_closed()
         return socket
+
+    async def drain(self) -> None:
+        """Close most WebSockets a few at a time, and serve the others meanwhile, so that their clients do not all reconnect at once."""
+        remaining = list(self._connections)
+        async with asyncio.TaskGroup() as closing:
+            for count in plan_drain(len(remaining)):
+                for _ in range(count):
+                    if (connection := remaining.pop()) in self._connections:
+                        closing.create_task(connection.close_for_shutdown())
+                await asyncio.sleep(DRAIN_STEP_SECONDS)
 
     async def stop(self) -> None:
         """Close all WebSockets at shutdown, so that their clients fail over to another node."""

@@ -553,6 +553,32 @@ async def test_stopping_node_closes_stream_with_1001(caller, node, serve):
         assert await peer.ended() == numbers.CLOSE_GOING_AWAY
 
 
+@pytest.mark.parametrize("streams", [0, 200, 201, 250, 899, 1_000, 20_000])
+def test_drain_closes_all_but_the_last_streams_evenly_and_in_a_bounded_time(streams):
+    steps = endpoint.plan_drain(streams)
+    assert streams - sum(steps) == min(streams, endpoint.DRAIN_STREAMS_MIN)
+    assert max(steps, default=0) - min(steps, default=0) <= 1
+    assert len(steps) <= round(endpoint.DRAIN_SECONDS_MAX / endpoint.DRAIN_STEP_SECONDS)
+
+
+async def test_draining_node_accepts_nobody_and_serves_the_streams_that_it_keeps(
+    node, serve, monkeypatch
+):
+    monkeypatch.setattr(endpoint, "DRAIN_STREAMS_MIN", 1)
+    other = await serve(node)
+    async with connected(other) as first, connected(other) as second:
+        endings = {asyncio.create_task(each.ended()): each for each in (first, second)}
+        await other.server.drain()
+        (ended,), (waiting,) = await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
+        assert ended.result() == numbers.CLOSE_GOING_AWAY
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        node.answers.append(Unknown("too late"))
+        assert (await endings[waiting].ask(numbers.RENEW, 1, SESSION))[0] == numbers.REFUSED
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.1", other.port)
+
+
 async def test_client_that_reads_no_responses_is_disconnected(node, serve):
     caller = await serve(node, timeouts=StreamTimeouts(slow_reader_seconds=0.05))
     _reader, writer = await asyncio.open_connection("127.0.0.1", caller.port, limit=1024)
