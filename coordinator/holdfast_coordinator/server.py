@@ -224,6 +224,8 @@ async def _serve(
         # Without TLS a reconnect is cheap, and a node that still leads has no other node to take its clients.
         if handed_over and config.http_tls is not None:
             await http.drain()
+            # Another node may have stopped meanwhile, and made this one the leader.
+            await engine.admin.hand_over_leadership(LEADERSHIP_TRANSFER_SECONDS)
     reason = engine.failed.exception() if engine.failed.done() else None
     if reason is not None:
         log.error("node_failed", node=name, reason=str(reason))

@@ -644,6 +644,18 @@ def endpoints(transport, monkeypatch) -> Callable[..., Endpoints]:
     return steered
 
 
+@pytest.mark.parametrize(("code", "leaves"), [(numbers.CLOSE_GOING_AWAY, True), (1000, False)])
+async def test_client_leaves_a_node_that_closes_the_stream_only_if_that_node_is_stopping(
+    serve, transport, endpoints, code, leaves
+):
+    node, other = await serve(Node()), await serve(Node())
+    chosen = endpoints(node.url, other.url)
+    await transport.send_once(node.url, renewal(), seconds=50)
+    await node.sockets[0].close(code=code)
+    await until(lambda: not transport.connections)
+    assert chosen.current == (other.url if leaves else node.url)
+
+
 async def test_client_switches_to_leader_and_drains_old_stream(serve, transport, endpoints):
     node, leader = await serve(Node(answer=lambda entry: None)), await serve(Node())
     chosen = endpoints(node.url, leader.url)

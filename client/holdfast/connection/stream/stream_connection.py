@@ -77,6 +77,8 @@ class StreamConnection:
         """Wrap an open socket. The callbacks receive session notifications, the leader's address and the member list."""
         self.on_closed: Callable[[], None] = lambda: None
         self.is_closed: bool = False
+        self.is_node_stopping: bool = False
+        """Whether the node has closed the connection because it is about to stop."""
         self._socket = socket
         self._tls_socket = (
             socket.get_extra_info("socket") if endpoint.startswith("https:") else None
@@ -382,6 +384,7 @@ class StreamConnection:
             while True:
                 message = await socket.receive()
                 if message.type is not aiohttp.WSMsgType.BINARY:
+                    self.is_node_stopping = message.data == stream_wire.CLOSE_GOING_AWAY
                     self._close_and_fail_pending("the node closed the connection")
                     return
                 self._handle_frame(message.data)

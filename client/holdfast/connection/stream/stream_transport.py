@@ -362,6 +362,8 @@ class StreamTransport:
         self._retired.discard(connection)
         if self.connections.get(endpoint) is connection:
             del self.connections[endpoint]
+            if connection.is_node_stopping and self._endpoints is not None:
+                self._endpoints.fail_over_from(endpoint)  # its port may stay open for some seconds
         if not self._is_closed:
             closing = start_task(connection.aclose(), "close")
             self._closing.add(closing)

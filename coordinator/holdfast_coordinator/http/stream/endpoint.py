@@ -100,7 +100,7 @@ class StreamEndpoint:
         return socket
 
     async def drain(self) -> None:
-        """Close most WebSockets a few at a time, and serve the others meanwhile, so that their clients do not all reconnect at once."""
+        """Close most WebSockets a few at a time, so that their clients do not all reconnect at once."""
         remaining = list(self._connections)
         async with asyncio.TaskGroup() as closing:
             for count in plan_drain(len(remaining)):

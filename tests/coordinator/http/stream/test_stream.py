@@ -561,7 +561,7 @@ def test_drain_closes_all_but_the_last_streams_evenly_and_in_a_bounded_time(stre
     assert len(steps) <= round(endpoint.DRAIN_SECONDS_MAX / endpoint.DRAIN_STEP_SECONDS)
 
 
-async def test_draining_node_accepts_nobody_and_serves_the_streams_that_it_keeps(
+async def test_draining_node_serves_the_streams_that_it_keeps_and_new_ones(
     node, serve, monkeypatch
 ):
     monkeypatch.setattr(endpoint, "DRAIN_STREAMS_MIN", 1)
@@ -575,8 +575,9 @@ async def test_draining_node_accepts_nobody_and_serves_the_streams_that_it_keeps
         await asyncio.wait([waiting])
         node.answers.append(Unknown("too late"))
         assert (await endings[waiting].ask(numbers.RENEW, 1, SESSION))[0] == numbers.REFUSED
-    with pytest.raises(ConnectionRefusedError):
-        await asyncio.open_connection("127.0.0.1", other.port)
+    async with connected(other) as late:
+        node.answers.append(Unknown("too late"))
+        assert (await late.ask(numbers.RENEW, 1, SESSION))[0] == numbers.REFUSED
 
 
 async def test_client_that_reads_no_responses_is_disconnected(node, serve):
