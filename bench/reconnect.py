@@ -1,6 +1,6 @@
 """Find the largest secured fleet that keeps its locks through a change of leader, beside a baseline and etcd.
 
-    python bench/reconnect.py                              all events, in about 20 minutes
+    python bench/reconnect.py                              all events, in about 30 minutes
     python bench/reconnect.py --baseline CHECKOUT          beside this checkout instead of release 0.7.0
     python bench/reconnect.py --resume                     continue an interrupted run
     python bench/reconnect.py --publish                    publish the last run; measures nothing

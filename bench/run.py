@@ -1,6 +1,6 @@
 """Run the parts of the benchmark one after the other, then print their tables or publish them.
 
-    make bench                                    all parts but failover and sustained
+    make bench                                    all parts but failover, sustained and reconnect
     make bench ARGS=--quick                       shorter, and approximate
     make bench-publish                            all parts, on an optimized Python; rewrites the figures of the pages
     make bench-publish ARGS="--only payments"     measures and publishes one part; the others stay as published
@@ -27,7 +27,7 @@ import report
 from fleet import PARTS
 from measuring import FOLDER, family, flush_disks, parser, say
 
-NAMED_PARTS = ("failover", "sustained")
+NAMED_PARTS = ("failover", "sustained", "reconnect")
 """The parts that run only when they are named or published. Each has a program of that name."""
 STEP_SECONDS_MAX = 1800.0
 """A backstop; each program bounds itself."""

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from reconnecting.events import EVENTS
 
-FIRST_SIZES: Final = {"baseline": 250, "this-tree": 3200, "etcd": 4000}
+FIRST_SIZES: Final = {"baseline": 250, "this-tree": 2560, "etcd": 4000}
 """The contenders, and what two cores are expected to hold of each."""
 
 Record = dict[str, Any]
