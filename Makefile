@@ -25,7 +25,7 @@ NEWEST_TESTS := tests/client tests/interruption tests/testing \
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py \
   --ignore tests/testing/test_checker_verdicts.py --ignore tests/testing/test_checker_providers.py
 # `make newest` also runs the framework integration tests, except those that start brokers, clusters or web servers.
-NEWEST_CONTRIB_TESTS := tests/contrib tests/programs/test_duplicates.py \
+NEWEST_CONTRIB_TESTS := tests/contrib tests/transactions tests/programs/test_duplicates.py \
   $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
 # `make newest` runs the tests of the snapshot's fork even with `--tier fast`, because Python versions differ in how they fork.
 NEWEST_FORK_TESTS := tests/cluster/test_forked_snapshots.py tests/coordinator/raft/snapshot/test_forking.py -k "not sandbox"
@@ -144,7 +144,7 @@ stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster f
 
 transactions: $(VENV)/.ready-with-servers ## run 26,000 generated database transactions with and without Holdfast, with a new seed
 	@seed=$$(date +%s); echo "To repeat this run: make transactions ARGS=--hypothesis-seed=$$seed"; \
-	HOLDFAST_TEST_TRANSACTIONS_SCALE=20 $(PYTEST) tests/contrib/generated --hypothesis-seed=$$seed $(ARGS)
+	HOLDFAST_TEST_TRANSACTIONS_SCALE=20 $(PYTEST) tests/transactions/generated --hypothesis-seed=$$seed $(ARGS)
 
 mutants: $(VENV)/.ready-to-develop ## inject random bugs into the core, and count those that the tests and the simulator find (ARGS="--count 60")
 	$(BIN)/python -m holdfast_jepsen mutants $(ARGS)

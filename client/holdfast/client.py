@@ -249,7 +249,7 @@ class AsyncClient(ClusterCalls):
     def _build_lock(self, keys: tuple[str, ...], options: LockOptions) -> Lock[Any]:
         if not options.has_transaction:
             return Lock(self, keys, options)
-        from holdfast.once.transaction_locks import TransactionLock
+        from holdfast.transactions.locks import TransactionLock
 
         return TransactionLock(self, keys, options)
 
@@ -259,7 +259,7 @@ class AsyncClient(ClusterCalls):
         keys_for = parse_locked_templates(function, templates)
         if not options.has_transaction:
             return LockedFunction(keys_for, options)
-        from holdfast.once.transaction_locks import TransactionFunction
+        from holdfast.transactions.locks import TransactionFunction
 
         return TransactionFunction(self, function, keys_for, options, is_async=True)
 
@@ -381,7 +381,7 @@ class AsyncClient(ClusterCalls):
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> Any:
                 if options.transaction is True:
-                    from holdfast.once.keeping import refuse_django_transaction
+                    from holdfast.transactions.keeping import refuse_django_transaction
 
                     await refuse_django_transaction()
                 await self._current_core().acquirer.wait_for_free_place(options.wait_seconds)

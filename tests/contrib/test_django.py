@@ -26,7 +26,7 @@ from holdfast.contrib.django import LockedCommand
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from conftest import Locks
+    from kit.frameworks import Locks
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from kit.providers import PaymentProvider
 from kit.waiting import block_until
 
 if TYPE_CHECKING:
-    from conftest import Locks
+    from kit.frameworks import Locks
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guide" / "frameworks.md"

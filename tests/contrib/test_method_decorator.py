@@ -16,7 +16,7 @@ import holdfast
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from conftest import Locks
+    from kit.frameworks import Locks
 
 
 @pytest.fixture

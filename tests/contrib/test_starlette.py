@@ -26,7 +26,7 @@ from kit.waiting import block_until
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from conftest import Locks, Signals
+    from kit.frameworks import Locks, Signals
 
 KEY = "leaders/scheduler"
 

@@ -21,7 +21,7 @@ from kit.waiting import WITHIN_SECONDS, block_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from conftest import Locks, Signals
+    from kit.frameworks import Locks, Signals
 
 pytestmark = pytest.mark.slow
 

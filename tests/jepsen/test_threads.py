@@ -12,9 +12,9 @@ import pytest
 
 from holdfast.blocking.driver import BlockingDriver
 from holdfast.blocking.loop_thread import LoopThread
-from holdfast.once.keeping import KeepingBlock
 from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.session import Session
+from holdfast.transactions.keeping import KeepingBlock
 from holdfast_jepsen.threads import workload
 from holdfast_jepsen.threads.network import LOOP_FAULTS, STREAM_FAULTS
 from holdfast_jepsen.threads.workload import FAULTS, FIRST_TRANSACTION_SEED, SIGNALS, run_seed

@@ -70,7 +70,7 @@ def fastapi_dependency(shop, dependency):
 
 def get_from_django(shop, view):
     """Return a function that requests `view` as threaded WSGI does, with a new event loop for each async request."""
-    if not settings.configured:  # tests/contrib configures Django when it is collected
+    if not settings.configured:  # kit.frameworks configures Django when it is imported
         settings.configure(INSTALLED_APPS=[], DATABASES={}, USE_I18N=False)
         django.setup()
     urls = types.ModuleType("urls")

@@ -197,7 +197,7 @@ class Client(BlockingClusterCalls):
         keys_for = parse_locked_templates(function, templates)
         if not options.has_transaction:
             return LockedFunction(keys_for, options)
-        from holdfast.once.transaction_locks import TransactionFunction
+        from holdfast.transactions.locks import TransactionFunction
 
         return TransactionFunction(self, function, keys_for, options, is_async=False)
 

@@ -1,4 +1,4 @@
-"""The blocking lock object for `transaction=`. It adds the steps of `once/keeping.py` to a plain lock."""
+"""The blocking lock object for `transaction=`. It adds the steps of `transactions/keeping.py` to a plain lock."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from holdfast.blocking.flows import run_flow
 from holdfast.blocking.lock import BlockingLock, G
-from holdfast.once import keeping
+from holdfast.transactions import keeping
 
 if TYPE_CHECKING:
     from holdfast.lock import LockEntry

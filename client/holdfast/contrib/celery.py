@@ -44,7 +44,7 @@ from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
 from holdfast.grant import current_grant, hold_of, running_grant
 from holdfast.keys.key_templates import KeyTemplates
-from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key, keeping
+from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.once.collisions import share_templates, warn_of_shared_template
 from holdfast.options import LockOptions, SkippableOptions
 from holdfast.payments.function import register_outcomes
@@ -53,6 +53,7 @@ from holdfast.runtime.contexts import CONTEXT_LABEL_BYTES_MAX
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator
 from holdfast.runtime.logs import log
+from holdfast.transactions import keeping
 from holdfast.wire import Code
 
 if TYPE_CHECKING:

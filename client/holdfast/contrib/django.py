@@ -32,12 +32,12 @@ from django.db import close_old_connections
 import holdfast
 from holdfast import exit_codes
 from holdfast.contrib._django_client import PROJECT_CLIENT, connect_to_store, read_store_settings
-from holdfast.contrib._django_transactions import list_open
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.forks import ProcessLocal
 from holdfast.runtime.logs import log
+from holdfast.transactions.django import list_open
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

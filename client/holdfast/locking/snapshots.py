@@ -4,7 +4,7 @@
     time 1  the holder of the customer's lock spends the customer's credit, commits, and releases the lock
     time 2  the transaction gets the lock, still sees the credit, and spends it again
 
-The watchers in `contrib/` report each snapshot when it is taken, so an acquire runs no SQL. Plain locks do not start them.
+The watchers in `transactions/` report each snapshot when it is taken, so an acquire runs no SQL. Plain locks do not start them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """`once`: run a function at most once for each key, and give its result to every duplicate call.
 
 `function.py` validates the decorated function, `flow.py` has the logic of a call, and `serialization/` encodes arguments and
-results. `transactions.py` finds the database transactions that must commit before a result is stored. `collisions.py` warns if
-different calls use the same key. `keeping.py` lets such transactions keep the ordinary locks of `transaction_locks.py`.
+results. `commits.py` stores a result only after the caller's database transactions, which `transactions/` watches, have committed.
+`collisions.py` warns if different calls use the same key.
 
 For `reconcile`, `scheduler.py` chooses the next key from the queues of `due_keys.py`, `restoring.py` rebuilds its original call,
 `reconcile.py` looks it up, and `passes.py` does the I/O. `heartbeat.py` tells `doctor` what `backlog.py` has measured.

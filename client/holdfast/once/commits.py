@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator
 
     from holdfast.locking.flows import Call, Flow
-    from holdfast.once.transactions import CommitClient, Transaction, TransactionOption
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
+    from holdfast.transactions.frameworks import CommitClient, Transaction, TransactionOption
 
 
 LATE_STORE_WAIT_SECONDS: Final = 5.0

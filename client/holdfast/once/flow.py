@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from holdfast.locking.flows import Flow
     from holdfast.once.serialization.errors import FinalErrorCodec
     from holdfast.once.serialization.results import ResultCodec
-    from holdfast.once.transactions import CommitClient
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
+    from holdfast.transactions.frameworks import CommitClient
 
 ResultSource: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"]
 """The source of a call's result: the body, `recover` or the store. `settle` may also find none."""

@@ -41,10 +41,10 @@ TEST_PATHS: Final = (
     "coordinator/http",
     "coordinator/record_store",
     "conformance",
-    "contrib/test_transactions.py",
-    "contrib/test_payment_transactions.py",
-    "contrib/test_kept_holds.py",
-    "contrib/test_transaction_locks.py",
+    "transactions/test_transactions.py",
+    "transactions/test_payment_transactions.py",
+    "transactions/test_kept_holds.py",
+    "transactions/test_transaction_locks.py",
 )
 SLOW_TEST_FILES: Final = (
     "tests/client/locking/test_admission.py",

@@ -34,19 +34,14 @@ AREAS: Final = {
             for name in ("acquiring", "acquire_loop", "acquire_request", "acquire_steps", "waiter")
         ),
     ),
-    "once": tuple(
-        f"{CLIENT}/once/{name}.py"
-        for name in (
-            "flow",
-            "commits",
-            "reconcile",
-            "scheduler",
-            "passes",
-            "due_keys",
-            "undecided",
-            "keeping",
-            "transaction_locks",
-        )
+    "once": (
+        *(
+            f"{CLIENT}/once/{name}.py"
+            for name in ("flow", "commits", "reconcile", "scheduler", "passes", "due_keys")
+        ),
+        f"{CLIENT}/once/undecided.py",
+        f"{CLIENT}/transactions/keeping.py",
+        f"{CLIENT}/transactions/locks.py",
     ),
     "payment": (f"{CLIENT}/payments/flow.py", f"{CLIENT}/payments/progress.py"),
 }

@@ -22,7 +22,7 @@ from kit.waiting import block_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from conftest import Locks, Signals
+    from kit.frameworks import Locks, Signals
 
 RESULT_WITHIN_SECONDS = 30
 Body = Callable[[Any], object]

@@ -19,7 +19,7 @@ from holdfast.contrib.celery import ATTEMPTS_HEADER, LockedTask, OnceTask, clien
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from conftest import Locks
+    from kit.frameworks import Locks
 
 KEY = "payments/1"
 both_classes = pytest.mark.parametrize("kind", [LockedTask, OnceTask])

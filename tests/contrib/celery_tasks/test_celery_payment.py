@@ -13,9 +13,8 @@ from kombu.serialization import dumps
 
 import holdfast
 from holdfast import Declined, Processing, Reversed
+from kit.frameworks import WITHIN_SECONDS
 from kit.payments import PAID, Shop
-
-from ..conftest import WITHIN_SECONDS
 
 
 @pytest.fixture

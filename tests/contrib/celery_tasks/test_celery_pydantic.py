@@ -16,7 +16,7 @@ from holdfast.contrib.celery import LockedTask, OnceTask, client_of
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from conftest import Locks
+    from kit.frameworks import Locks
 
 ORDER = {"orderId": "7", "amount": "10.00"}
 

@@ -18,11 +18,11 @@ from holdfast.once.flow import OnceCall
 from holdfast.once.reconcile import KeyLookup
 from holdfast.once.scheduler import Scheduler
 from holdfast.once.serialization.digest import ArgumentHasher
-from holdfast.once.transactions import TransactionOption
 from holdfast.sessions.session import Session
 from holdfast.table import incarnations
 from holdfast.table.once import doubts, verification
 from holdfast.table.rules import repeats
+from holdfast.transactions.frameworks import TransactionOption
 from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.workload.once import ONCE, WITH_OPERATOR
 

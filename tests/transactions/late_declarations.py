@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 import holdfast
 import holdfast.blocking.client
-import holdfast.contrib._sqlalchemy_transactions  # imported before the forks, which is faster
+import holdfast.transactions.sqlalchemy.sessions  # imported before the forks, which is faster
 
 WITHIN_SECONDS = 50
 PAID = holdfast.Paid("ch_1")

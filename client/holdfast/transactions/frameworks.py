@@ -1,10 +1,10 @@
 """Finds the application's open Django and SQLAlchemy transactions, which must commit before a `once` result is stored.
 
 A framework is watched only if the program has imported it, and has declared a function without `transaction=False`, or a lock
-with `transaction=`. `commits.py` and `keeping.py` have the steps that wait for a transaction.
+with `transaction=`. `once/commits.py` and `keeping.py` have the steps that wait for a transaction.
 
 **Watching never changes what the application's transaction does**: its rows, its exceptions, and what its pool gets back. Every
-watcher in `contrib/` therefore follows two rules.
+watcher therefore follows two rules.
 
 1. An event that precedes COMMIT or ROLLBACK neither awaits the store nor queries behind the framework's back. An exception from
    such an event, such as a cancellation, makes SQLAlchemy forget a transaction that the database still has:
@@ -20,7 +20,7 @@ watcher in `contrib/` therefore follows two rules.
 2. The end of a transaction is read from its state. Events only make the release prompt, because one that is due may never come,
    as when the ROLLBACK of a closing session fails. So each `observe` returns a poll, which depends on no such event.
 
-`tests/contrib/generated/` holds the watchers against these rules with generated transactions.
+`tests/transactions/generated/` holds the watchers against these rules with generated transactions.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from holdfast.contrib._statement_watch import LockObserver, ResultObserver
     from holdfast.locking.flows import Call, Flow
     from holdfast.locking.snapshots import DatabaseTransaction
     from holdfast.settings import Settings
+    from holdfast.transactions.statements import LockObserver, ResultObserver
 
 
 _TRANSACTION_CLASSES: Final = (
@@ -89,7 +89,7 @@ class Transaction(KeepingTransaction, Protocol):
 
 
 class Framework(Protocol):
-    """The module of `contrib/` that watches Django or SQLAlchemy. `session` is what `transaction=` gives for a call, or None."""
+    """The module that watches Django or SQLAlchemy. `session` is what `transaction=` gives for a call, or None."""
 
     def start_watching(self) -> None:
         """Install the framework's hooks where they are missing. Importing the module installs nothing."""
@@ -129,7 +129,7 @@ class Frameworks(NamedTuple):
 
 
 def load_frameworks() -> Frameworks:
-    """Return the supported frameworks that the program has imported so far. This is the client's only import of a higher layer."""
+    """Return the supported frameworks that the program has imported so far."""
     has_orm = "sqlalchemy.orm" in sys.modules and sys.modules["sqlalchemy"].__version__[:2] == "2."
     return _import_frameworks("django.db" in sys.modules, has_orm)
 
@@ -139,9 +139,9 @@ def _import_frameworks(has_django: bool, has_orm: bool) -> Frameworks:
     django: _Django | None = None
     sqlalchemy: _SQLAlchemy | None = None
     if has_django:
-        from holdfast.contrib import _django_transactions as django
+        from holdfast.transactions import django
     if has_orm:
-        from holdfast.contrib import _sqlalchemy_transactions as sqlalchemy
+        from holdfast.transactions.sqlalchemy import sessions as sqlalchemy
     return Frameworks(django, sqlalchemy)
 
 

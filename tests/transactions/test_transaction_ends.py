@@ -1,4 +1,4 @@
-"""Tests of unusual ends of a transaction that `generated/` does not reach. `once/transactions.py` has the rules."""
+"""Tests of unusual ends of a transaction that `generated/` does not reach. `transactions/frameworks.py` has the rules."""
 
 from __future__ import annotations
 

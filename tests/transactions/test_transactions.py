@@ -23,7 +23,7 @@ from kit.cluster import run_in_background
 from kit.mysql import to_sqlalchemy_url
 from kit.waiting import block_until
 
-from .celery_tasks.test_celery_outcomes import payments
+from ..contrib.celery_tasks.test_celery_outcomes import payments
 
 __all__ = ["payments"]
 

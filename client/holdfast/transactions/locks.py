@@ -10,10 +10,10 @@ from holdfast.errors import NotAcquired
 from holdfast.lock import G, Lock, LockEntry
 from holdfast.locking.decorator import LockedFunction, warn_if_in_doubt
 from holdfast.locking.flows import Acquire, run_flow
-from holdfast.once import keeping
-from holdfast.once.transactions import is_in_transaction, load_frameworks
 from holdfast.options import SkippableOptions
 from holdfast.runtime.functions import signature_of
+from holdfast.transactions import keeping
+from holdfast.transactions.frameworks import is_in_transaction, load_frameworks
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -15,39 +15,39 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransactionOrigin, attributes, sessionmaker
 
-from holdfast.contrib._sqlalchemy_connections import (
+from holdfast.fencing.transactions import is_autocommitting, is_in_transaction
+from holdfast.locking.flows import Call
+from holdfast.locking.snapshots import find_caller
+from holdfast.runtime.positions import next_position
+from holdfast.stores.sqlite_paths import find_sqlite_file
+from holdfast.transactions.sqlalchemy.connections import (
     ConnectionWatch,
     committed,
     note_error,
     watch_for_lock,
 )
-from holdfast.contrib._sqlalchemy_events import (
+from holdfast.transactions.sqlalchemy.listeners import (
     SharedListeners,
     listen_at_one_of,
     listen_to_object,
     mutex,
 )
-from holdfast.contrib._sqlalchemy_statements import (
+from holdfast.transactions.sqlalchemy.statements import (
     ask_postgresql,
     find_driver_connection,
     find_last_write,
     find_watch,
     watch_statements,
 )
-from holdfast.contrib._statement_watch import NO_WRITE
-from holdfast.fencing.transactions import is_autocommitting, is_in_transaction
-from holdfast.locking.flows import Call
-from holdfast.locking.snapshots import find_caller
-from holdfast.runtime.positions import next_position
-from holdfast.stores.sqlite_paths import find_sqlite_file
+from holdfast.transactions.statements import NO_WRITE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from sqlalchemy.orm import SessionTransaction
 
-    from holdfast.contrib._sqlalchemy_events import Listener
-    from holdfast.contrib._statement_watch import (
+    from holdfast.transactions.sqlalchemy.listeners import Listener
+    from holdfast.transactions.statements import (
         LockObserver,
         ResultObserver,
         WaitingObserver,

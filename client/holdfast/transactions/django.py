@@ -38,7 +38,8 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.signals import connection_created
 
-from holdfast.contrib._statement_watch import (
+from holdfast.stores.sqlite_paths import find_sqlite_file
+from holdfast.transactions.statements import (
     NO_WRITE,
     SnapshotWatch,
     StatementWatch,
@@ -50,12 +51,11 @@ from holdfast.contrib._statement_watch import (
     is_aborted,
     reports_status,
 )
-from holdfast.stores.sqlite_paths import find_sqlite_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from holdfast.contrib._statement_watch import TransactionObserver
+    from holdfast.transactions.statements import TransactionObserver
 
 _is_signal_connected = False
 

@@ -16,13 +16,13 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_as
 from sqlalchemy.orm import Session
 
 import holdfast
-from holdfast.contrib._statement_watch import StatementWatch
 from holdfast.contrib.celery import OnceTask, client_of
 from holdfast.once import commits
 from holdfast.testing import Cluster
+from holdfast.transactions.statements import StatementWatch
 from kit.waiting import block_until, until
 
-from .celery_tasks.test_celery_outcomes import payments
+from ..contrib.celery_tasks.test_celery_outcomes import payments
 from .test_transactions import (
     CREATE,
     INSERT,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.once.transactions import TransactionOption
+from holdfast.transactions.frameworks import TransactionOption
 
 pytestmark = pytest.mark.slow
 

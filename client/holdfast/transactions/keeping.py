@@ -28,21 +28,21 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 from holdfast.errors import LossCode, Unsuitable
 from holdfast.keys.key_validation import describe_keys
 from holdfast.locking.flows import Release
-from holdfast.once.transactions import CommitClient, is_store_file, load_frameworks
 from holdfast.options import BorrowingOptions, SkippableOptions, option_values
 from holdfast.runtime.contexts import find_pool_job
 from holdfast.runtime.logs import log
 from holdfast.sessions.hold import TransactionUse
 from holdfast.sessions.ownership import is_in_context
+from holdfast.transactions.frameworks import CommitClient, is_store_file, load_frameworks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from holdfast.locking.flows import Flow
-    from holdfast.once.transactions import KeepingTransaction
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.holds import HoldRegistry
+    from holdfast.transactions.frameworks import KeepingTransaction
 
 SAME_FILE_MESSAGE: Final = (
     "%r is locked for a transaction on the SQLite file of its own lock store, which has one writer at a time, so requests and "

@@ -1,7 +1,7 @@
 """Detects the end of a SQLAlchemy transaction, and tells the locks and `once` results that wait for it.
 
-`once/transactions.py` has the rules. `ConnectionWatch.has_ended` reads the state, and the lease renewals poll it. The events only
-make the release prompt. A session reports its end, unless it fails to give up a connection. A connection reports a commit or a
+`transactions/frameworks.py` has the rules. `ConnectionWatch.has_ended` reads the state, and the lease renewals poll it. The events
+only make the release prompt. A session reports its end, unless it fails to give up a connection. A connection reports a commit or a
 rollback only beforehand, so one that the caller owns needs other signs:
 
     after               the observers are told
@@ -22,17 +22,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from sqlalchemy import Pool, exc, util
 
-from holdfast.contrib._sqlalchemy_events import ensure_listener, listen_to_object
-from holdfast.contrib._sqlalchemy_statements import (
+from holdfast.locking.snapshots import DatabaseTransaction, is_active
+from holdfast.runtime.logs import log
+from holdfast.transactions.sqlalchemy.listeners import ensure_listener, listen_to_object
+from holdfast.transactions.sqlalchemy.statements import (
     find_driver_connection,
     find_watch,
     note_failed_statement,
     note_failure_before_commit,
     restore_disconnect,
 )
-from holdfast.contrib._statement_watch import WaitingObserver, is_uncommitted
-from holdfast.locking.snapshots import DatabaseTransaction, is_active
-from holdfast.runtime.logs import log
+from holdfast.transactions.statements import WaitingObserver, is_uncommitted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import SessionTransaction
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
-    from holdfast.contrib._sqlalchemy_events import Listener
-    from holdfast.contrib._statement_watch import LockObserver, ResultObserver, StatementWatch
+    from holdfast.transactions.sqlalchemy.listeners import Listener
+    from holdfast.transactions.statements import LockObserver, ResultObserver, StatementWatch
 
 
 _INFO_KEY: Final = "holdfast_listeners"

@@ -1,7 +1,7 @@
 """Watches the statements of SQLAlchemy's connections, and tells whether their transactions have written or failed.
 
 Statements are seen through the dialect's events, because one listener for a `Connection` or an `Engine` would make SQLAlchemy
-dispatch all their events. The rules in `once/transactions.py` govern the two queries of this module.
+dispatch all their events. The rules in `transactions/frameworks.py` govern the two queries of this module.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Dialect, Engine, exc
 
-from holdfast.contrib._sqlalchemy_events import SharedListeners, listen_at_one_of
-from holdfast.contrib._statement_watch import (
+from holdfast.runtime.logs import log
+from holdfast.transactions.sqlalchemy.listeners import SharedListeners, listen_at_one_of
+from holdfast.transactions.statements import (
     EARLIER_WRITE,
     SnapshotWatch,
     StatementWatch,
@@ -25,7 +26,6 @@ from holdfast.contrib._statement_watch import (
     is_aborted,
     reports_status,
 )
-from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
     from sqlalchemy.engine import ExceptionContext
 
-    from holdfast.contrib._statement_watch import Write
+    from holdfast.transactions.statements import Write
 
 _UNREAD_STATEMENTS_MAX: Final = 32
 _SNAPSHOT_KEY: Final = "holdfast_snapshot_watch"

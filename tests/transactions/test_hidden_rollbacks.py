@@ -12,7 +12,7 @@ from django import db
 from psycopg import sql
 from sqlalchemy.orm import Session
 
-from holdfast.contrib import _sqlalchemy_transactions
+from holdfast.transactions.sqlalchemy import sessions
 from kit.waiting import block_until
 
 from .test_transactions import (
@@ -166,8 +166,8 @@ def test_caught_error_in_a_transaction_older_than_the_tracking_leaves_the_doubt(
     collect = postgres_shop.define()
     with postgres_shop.database.begin():
         postgres_shop.database.execute("SELECT 1")
-        _sqlalchemy_transactions._connections.clear()
-        _sqlalchemy_transactions._tracked.clear()
+        sessions._connections.clear()
+        sessions._tracked.clear()
         collect("o")
         catch_error(postgres_shop)
     assert_retry_books(postgres_shop, collect)
