@@ -8,4 +8,4 @@ Mistakes to avoid:
   only for a terminal, which `find_terminal_width` (`layout.py`) detects.
 """
 
-from holdfast import exit_codes as exit_codes
+from holdfast.runtime import exit_codes as exit_codes

@@ -30,10 +30,10 @@ from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.db import close_old_connections
 
 import holdfast
-from holdfast import exit_codes
 from holdfast.contrib._django_client import PROJECT_CLIENT, connect_to_store, read_store_settings
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
+from holdfast.runtime import exit_codes
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.forks import ProcessLocal
 from holdfast.runtime.logs import log
