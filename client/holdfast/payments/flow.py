@@ -29,8 +29,8 @@ from holdfast.errors import (
 from holdfast.locking.flows import Complete, Mark
 from holdfast.once import commits
 from holdfast.once.flow import NOT_DONE, OnceCall, OnceDefinition
+from holdfast.once.provider_errors import find_swallowed_undecided_error
 from holdfast.once.stuck_log import NEEDS_A_PERSON, StuckLog
-from holdfast.once.undecided import find_swallowed_undecided_error
 from holdfast.payments.outcomes import (
     UNKNOWN,
     Declined,

@@ -39,7 +39,7 @@ AREAS: Final = {
             f"{CLIENT}/once/{name}.py"
             for name in ("flow", "commits", "reconcile", "scheduler", "passes", "due_keys")
         ),
-        f"{CLIENT}/once/undecided.py",
+        f"{CLIENT}/once/provider_errors.py",
         f"{CLIENT}/transactions/keeping.py",
         f"{CLIENT}/transactions/locks.py",
     ),

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from unittest import mock
 
 from holdfast.once.function import ONCE_ATTRIBUTE
-from holdfast.once.undecided import is_undecided_class
+from holdfast.once.provider_errors import is_undecided_class
 from holdfast.runtime.mistakes import warn_at_caller
 
 if TYPE_CHECKING:

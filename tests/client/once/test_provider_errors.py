@@ -25,7 +25,7 @@ import stripe
 import urllib3
 
 import holdfast
-from holdfast.once.undecided import LINKED_ERRORS_MAX
+from holdfast.once.provider_errors import LINKED_ERRORS_MAX
 
 URL = "http://127.0.0.1/"
 RpcCode = enum.Enum("RpcCode", "DEADLINE_EXCEEDED FAILED_PRECONDITION")
