@@ -19,7 +19,6 @@ from holdfast.connection.endpoints import parse_endpoints
 from holdfast.connection.transport import Encoding, Transport
 from holdfast.options import check_ttl, is_number
 from holdfast.protocol.bearer import find_bearer_token_error
-from holdfast.reading.small_files import read_env_variable
 from holdfast.runtime.clock import BootClock, Clock
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.session_ids import new_session_id
@@ -28,6 +27,7 @@ from holdfast.sessions.known_cluster import KnownCluster, recall_cluster
 from holdfast.stores import capabilities
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.store_address import SqlEngine, SqlUrl, StoreAddress
+from holdfast.text.small_files import read_env_variable
 
 if TYPE_CHECKING:
     import ssl

@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from holdfast.cli.app import command
 from holdfast.protocol.history.export import export_event_log
-from holdfast.reading.small_files import open_text_file
 from holdfast.table.event_log import GENESIS_HASH, EventLog, EventRecord
 from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS
+from holdfast.text.small_files import open_text_file
 from holdfast.verifying import HASHED_FIELDS, Tampered, verify
 
 BLOCKS = 2

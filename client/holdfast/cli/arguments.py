@@ -18,7 +18,7 @@ from click.types import FloatRange, StringParamType
 
 from holdfast.cli.output import print_warning
 from holdfast.cli.streams import STANDARD_INPUT, STANDARD_OUTPUT, is_standard_output
-from holdfast.reading.spelling import normalize_text
+from holdfast.text.spelling import normalize_text
 from holdfast.wire import MS_PER_SECOND
 
 DATE_DIGITS: Final = 8

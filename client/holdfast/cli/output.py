@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Final, NoReturn, TextIO
 
 import click
 
-from holdfast.reading.escaping import (
+from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.system_journal import add_priority, is_journal
+from holdfast.text.escaping import (
     escape_keeping_newlines,
     escape_unprintable,
     escape_unprintable_in_json,
 )
-from holdfast.runtime.boot_clock import boot_seconds
-from holdfast.runtime.system_journal import add_priority, is_journal
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

@@ -18,8 +18,8 @@ import aiohttp
 
 from holdfast import wire
 from holdfast.connection.transport import NotSent
-from holdfast.reading.certificate_dates import earliest_expiry_ms
 from holdfast.runtime.posix import HAS_POSIX
+from holdfast.text.certificate_dates import earliest_expiry_ms
 
 _NO_SUCH_NAME: Final = {
     getattr(socket, name) for name in ("EAI_NONAME", "EAI_NODATA") if hasattr(socket, name)

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from holdfast.protocol.bearer import find_bearer_token_error
-from holdfast.reading import pem_files, small_files, spelling
-from holdfast.reading.file_reloader import FileReloader
-from holdfast.reading.pem_files import PemError, describe_ssl_error
-from holdfast.reading.small_files import choose_value_or_file, read_env_variable
-from holdfast.reading.text_encoding import NotText
+from holdfast.text import pem_files, small_files, spelling
+from holdfast.text.file_reloader import FileReloader
+from holdfast.text.pem_files import PemError, describe_ssl_error
+from holdfast.text.small_files import choose_value_or_file, read_env_variable
+from holdfast.text.text_encoding import NotText
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -26,7 +26,7 @@ def invalid_key_reason(text: str) -> str | None:
         return "begins or ends with a space" if text.strip(" ") != text else None
     import unicodedata
 
-    from holdfast.reading import spelling
+    from holdfast.text import spelling
 
     if (found := spelling.find_invisible_character(text)) is not None:
         return f"has {spelling.describe_character(found[0])}, which is invisible"

@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.portable import RECORDS_PER_IMPORT_MAX, RECORDS_PER_PAGE_MAX, PortableRecord
-from holdfast.reading.text_encoding import encoding_from_bom, looks_like_utf16
+from holdfast.text.text_encoding import encoding_from_bom, looks_like_utf16
 from holdfast.wire import AttemptMark, ReleaseOutcome, document
 
 # These patterns parse msgspec's error messages; `tests/coordinator/http` fails if their wording changes.

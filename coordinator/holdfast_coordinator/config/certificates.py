@@ -16,11 +16,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from holdfast.reading import pem_files
-from holdfast.reading.file_reloader import FileReloader
-from holdfast.reading.pem_files import PemError
-from holdfast.reading.pem_files import describe_ssl_error as describe_ssl_error
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.text import pem_files
+from holdfast.text.file_reloader import FileReloader
+from holdfast.text.pem_files import PemError
+from holdfast.text.pem_files import describe_ssl_error as describe_ssl_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

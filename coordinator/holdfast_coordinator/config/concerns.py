@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from holdfast.reading.placeholders import has_variable, is_placeholder
+from holdfast.text.placeholders import has_variable, is_placeholder
 from holdfast_coordinator.access import hash_token
 from holdfast_coordinator.config.types import Concern, Secret
 

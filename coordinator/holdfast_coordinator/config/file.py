@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 import yaml
 
-from holdfast.reading import small_files, spelling, text_encoding
-from holdfast.reading.text_encoding import NotText
+from holdfast.text import small_files, spelling, text_encoding
+from holdfast.text.text_encoding import NotText
 from holdfast_coordinator.config import setting_paths, values, yaml_errors
 from holdfast_coordinator.config.types import ConfigError, did_you_mean
 

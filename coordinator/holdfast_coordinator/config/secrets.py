@@ -11,9 +11,9 @@ import stat
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
-from holdfast.reading import small_files
-from holdfast.reading.placeholders import is_placeholder
-from holdfast.reading.text_encoding import NotText
+from holdfast.text import small_files
+from holdfast.text.placeholders import is_placeholder
+from holdfast.text.text_encoding import NotText
 from holdfast_coordinator.config.types import ConfigError, Secret
 
 if TYPE_CHECKING:

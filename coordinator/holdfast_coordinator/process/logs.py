@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TextIO, cast, get_args
 import msgspec
 import structlog
 
-from holdfast.reading.escaping import escape_unprintable
 from holdfast.runtime.system_journal import add_priority, is_journal
+from holdfast.text.escaping import escape_unprintable
 from holdfast_coordinator.process.background_output import (
     BackgroundWriter,
     find_background_writer,

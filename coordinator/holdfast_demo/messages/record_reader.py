@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 import msgspec
 
-from holdfast.reading import spelling, text_encoding
-from holdfast.reading.csv_header import HEADER_ROW_MAX, CsvHeader, find_header
+from holdfast.text import spelling, text_encoding
+from holdfast.text.csv_header import HEADER_ROW_MAX, CsvHeader, find_header
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

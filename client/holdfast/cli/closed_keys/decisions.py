@@ -12,8 +12,8 @@ import msgspec
 from holdfast import wire
 from holdfast.cli.closed_keys import closed_csv, spreadsheet
 from holdfast.cli.errors import explain_missing_extras
-from holdfast.reading.spelling import SPACES, normalize_text, strip_invisible
 from holdfast.table.rules.validation import check_key
+from holdfast.text.spelling import SPACES, normalize_text, strip_invisible
 
 DONE: Final = "done"
 DECLINED: Final = "declined"

@@ -27,9 +27,9 @@ from holdfast.cli.output import (
 )
 from holdfast.cli.streams import open_input
 from holdfast.payments.description import describe_payment
-from holdfast.reading.escaping import escape_unprintable
-from holdfast.reading.small_files import read_stream_with_limit
-from holdfast.reading.text_encoding import NotText
+from holdfast.text.escaping import escape_unprintable
+from holdfast.text.small_files import read_stream_with_limit
+from holdfast.text.text_encoding import NotText
 
 FILE_BYTES_MAX: Final = 256 << 20
 """The maximum size of a file of decisions, which is read into memory: about a million rows."""

@@ -8,9 +8,9 @@ import itertools
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from holdfast.reading import text_encoding
-from holdfast.reading.csv_header import find_header
-from holdfast.reading.spelling import normalize_text
+from holdfast.text import text_encoding
+from holdfast.text.csv_header import find_header
+from holdfast.text.spelling import normalize_text
 
 ASSUMED_ENCODING: Final = "cp1252"
 """The code page of Excel's plain CSV format in Western Europe and the Americas."""

@@ -20,7 +20,7 @@ from openpyxl.utils import get_column_letter
 
 from holdfast.cli.closed_keys import spreadsheet
 from holdfast.cli.closed_keys.spreadsheet import Row, UnreadableTable
-from holdfast.reading.csv_header import HEADER_ROW_MAX
+from holdfast.text.csv_header import HEADER_ROW_MAX
 
 UNPACKED_BYTES_MAX: Final = 64 << 20
 """The maximum uncompressed size of a workbook: about 50,000 keys."""

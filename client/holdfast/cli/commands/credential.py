@@ -12,7 +12,7 @@ from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json
 from holdfast.connection.credentials import BEARER_BYTES_MAX, parse_bearer_token
 from holdfast.protocol.bearer import BEARER_PREFIX, RANDOM_BYTES, hash_token
-from holdfast.reading.placeholders import is_placeholder
+from holdfast.text.placeholders import is_placeholder
 
 
 @click.group(short_help="Generate and hash bearer tokens.")

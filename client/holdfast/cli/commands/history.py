@@ -26,8 +26,8 @@ from holdfast.cli.output import (
     print_warning,
 )
 from holdfast.cli.streams import divert_report, spool_input, stage_output
-from holdfast.reading.small_files import open_text_file
-from holdfast.reading.text_encoding import NotText
+from holdfast.text.small_files import open_text_file
+from holdfast.text.text_encoding import NotText
 from holdfast.verifying import Incomplete, Tampered, verify
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from holdfast.cli.formatting import count_holders, describe_holders, format_time
 from holdfast.cli.layout import KeyTable, find_terminal_width
 from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import create_console, create_table, print_json, print_notice
-from holdfast.reading.escaping import escape_unprintable
 from holdfast.runtime.durations import format_duration
+from holdfast.text.escaping import escape_unprintable
 
 HOLDERS_SHOWN_MAX: Final = 5
 """The most holders of one key that get a row in a terminal."""

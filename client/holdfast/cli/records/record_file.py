@@ -26,8 +26,8 @@ import msgspec
 
 from holdfast import wire
 from holdfast.portable import HIGH_FLOOR_ADVICE, Count, PortableRecord
-from holdfast.reading import text_encoding
 from holdfast.table.rules.validation import check_portable_record
+from holdfast.text import text_encoding
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from holdfast.reading.pem_files import PEM_BYTES_MAX
+from holdfast.text.pem_files import PEM_BYTES_MAX
 
 
 def earliest_expiry_ms(path: Path) -> int:

@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from holdfast.reading import small_files, text_encoding
+from holdfast.text import small_files, text_encoding
 
 PEM_BYTES_MAX: Final = 1 << 20
 """The maximum size of a PEM file. A real certificate chain takes only a few kilobytes."""

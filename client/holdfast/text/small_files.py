@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
-from holdfast.reading import spelling, text_encoding
+from holdfast.text import spelling, text_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

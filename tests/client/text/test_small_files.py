@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 import holdfast
 from holdfast.connection.credentials import parse_bearer_token
-from holdfast.reading.small_files import env_variable_bytes, expand_path, strip_bom_and_whitespace
-from holdfast.reading.text_encoding import NotText, decode_text
+from holdfast.text.small_files import env_variable_bytes, expand_path, strip_bom_and_whitespace
+from holdfast.text.text_encoding import NotText, decode_text
 
 VALUE = "holdfast_0123456789abcdef"
 

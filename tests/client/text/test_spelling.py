@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.reading.spelling import (
+from holdfast.text.spelling import (
     describe_character,
     find_invisible_character,
     normalize_text,
