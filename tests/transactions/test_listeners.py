@@ -72,7 +72,8 @@ collect = define_payment(transaction=False)
 collect()
 hf.reconcile(collect)
 """
-ALL_HOOKS = ["signal", "wrapper", "dialect", "session"]
+ALL_HOOKS = ["dialect", "session"]
+"""The hooks of SQLAlchemy. Django gets neither a receiver of its signal nor a lasting wrapper."""
 
 
 @pytest.fixture
@@ -130,7 +131,7 @@ for given in (session, orm.scoped_session(orm.sessionmaker()), lambda: session, 
     with pytest.raises(TypeError, match="needs SQLAlchemy 2, not 1.4.54"):
         hf.once("o", transaction=given)(lambda db: 1)
 """
-    assert list_hooks_after(FRAMEWORKS, old, CLIENT, program) == ["signal", "wrapper"]
+    assert list_hooks_after(FRAMEWORKS, old, CLIENT, program) == []
 
 
 def check_late_declarations(kind):
@@ -166,6 +167,7 @@ def wrapper(execute, *arguments):
 connection_created.connect(on_connection)
 with connection.execute_wrapper(wrapper), connection.cursor() as cursor:
     assert cursor.execute("SELECT 1").fetchall() == [(1,)]
-assert seen == ["receiver", "wrapper"] and wrapper not in wrappers
+connection_created.disconnect(on_connection)
+assert seen == ["receiver", "wrapper"] and not wrappers
 """
     assert list_hooks_after(FRAMEWORKS, CLIENT, program) == ALL_HOOKS

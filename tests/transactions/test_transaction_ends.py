@@ -340,15 +340,8 @@ def test_commit_gets_the_servers_reason_although_a_question_has_met_it_first(
     assert guarded == describe_error(lambda body, _: body)
 
 
-@pytest.mark.parametrize(
-    "database",
-    [
-        pytest.param("postgres", marks=pytest.mark.needs("postgres_server")),
-        pytest.param("mysql", marks=pytest.mark.needs("mysql_server")),
-    ],
-)
-def test_question_for_the_isolation_level_does_not_hide_a_lost_connection(request, locks, database):
-    url = with_driver(to_sqlalchemy_url(request.getfixturevalue(f"{database}_url")), "psycopg2")
+def test_question_for_the_isolation_level_does_not_hide_a_lost_connection(locks, mysql_url):
+    url = to_sqlalchemy_url(mysql_url)
     with locks.client() as hf, open_engine(url, isolation_level="REPEATABLE READ") as engine:
         hf.once("k")(lambda: None)  # starts the watching
         with engine.connect() as connection:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from contextlib import nullcontext, suppress
 
+import psycopg
+import pymysql
 import pytest
 import sqlalchemy
 from django.db import connections
@@ -23,9 +25,9 @@ from .test_transactions import (
     INSERT,
     KEY,
     AlchemyDatabase,
+    DjangoDatabase,
     both,
     only_alchemy,
-    only_django,
     open_shop,
     rolled_back,
     warnings_in,
@@ -356,8 +358,8 @@ WAYS = {
 }
 
 
-@both
-@pytest.mark.parametrize("database", [POSTGRES, *MYSQL])
+@only_alchemy
+@pytest.mark.parametrize("database", MYSQL)
 def test_each_way_to_lock_warns_once_of_a_snapshot_from_before_the_grant(shop, locks, caplog):
     set_level(shop, "REPEATABLE READ")
     with pytest.raises(ZeroDivisionError):
@@ -373,8 +375,8 @@ def test_each_way_to_lock_warns_once_of_a_snapshot_from_before_the_grant(shop, l
     assert counts == {name: [1, 0] for name in WAYS}
 
 
-@both
-@pytest.mark.parametrize("database", [POSTGRES, MYSQL[0]])
+@only_alchemy
+@pytest.mark.parametrize("database", MYSQL)
 def test_no_warning_without_a_snapshot_from_before_the_grant(shop, caplog):
     set_level(shop, "REPEATABLE READ")
     hf, database = shop.hf, shop.database
@@ -405,18 +407,16 @@ def test_no_warning_without_a_snapshot_from_before_the_grant(shop, caplog):
     assert count_warnings(caplog) == 1
 
 
-@pytest.mark.parametrize("database", [POSTGRES, MYSQL[0]])
-@both
-def test_warning_depends_on_the_level_and_the_statements(shop, database, locks, caplog):
-    is_postgresql = int(database == "postgres")
+@only_alchemy
+@pytest.mark.parametrize("database", MYSQL)
+def test_warning_depends_on_the_level_and_the_statements(shop, locks, caplog):
     cases = {
         ("READ COMMITTED", READ): 0,
         ("READ COMMITTED", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", READ): 1,
-        ("SERIALIZABLE", READ): is_postgresql,
-        ("REPEATABLE READ", f"{READ} FOR UPDATE", "SELECT 1", "DELETE FROM orders"): is_postgresql,
+        ("SERIALIZABLE", READ): 0,
+        ("REPEATABLE READ", f"{READ} FOR UPDATE", "SELECT 1", "DELETE FROM orders"): 0,
+        ("AUTOCOMMIT", READ): 0,
     }
-    if isinstance(shop.database, AlchemyDatabase):
-        cases["AUTOCOMMIT", READ] = 0
     counts = {}
     for case in cases:
         set_level(shop, case[0])
@@ -429,7 +429,7 @@ def test_warning_depends_on_the_level_and_the_statements(shop, database, locks, 
 
 
 @only_alchemy
-@pytest.mark.parametrize("database", MYSQL[:1])
+@pytest.mark.parametrize("database", MYSQL)
 @pytest.mark.parametrize(
     "way", ["connection", "session of another thread", "level set by a listener"]
 )
@@ -452,40 +452,50 @@ def test_default_level_of_mysql_warns_unless_the_connection_has_another(shop, wa
     assert count_warnings(caplog) == (way != "level set by a listener")
 
 
-@only_django
-@pytest.mark.parametrize("database", [POSTGRES])
-def test_connection_that_the_declaration_has_missed_is_watched_from_the_next_call(shop, caplog):
+@only_alchemy
+@pytest.mark.parametrize("database", MYSQL[:1])
+def test_async_lock_warns_only_the_task_that_has_the_snapshot(shop, locks, caplog):
+    async def take_lock(hf):
+        async with hf.lock("k"):
+            return count_warnings(caplog)
+
+    async def read_and_lock():
+        async with holdfast.connect(locks.address) as hf:
+            with shop.database.begin():
+                shop.database.execute(READ)
+                return await asyncio.create_task(take_lock(hf)), await take_lock(hf)
+
+    assert asyncio.run(read_and_lock()) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "database"),
+    [
+        pytest.param(AlchemyDatabase, "postgres", marks=POSTGRES.marks),
+        pytest.param(DjangoDatabase, "postgres", marks=POSTGRES.marks),
+        pytest.param(DjangoDatabase, "mariadb", marks=MYSQL[0].marks),
+    ],
+)
+def test_level_that_the_user_has_chosen_gets_no_query_wrapper_or_warning(
+    shop, kind, database, caplog, monkeypatch
+):
+    sent = []
+    cursor = psycopg.Cursor if database == "postgres" else pymysql.cursors.Cursor
+    execute = cursor.execute
+
+    def record(self, statement, *arguments, **options):
+        sent.append(statement)
+        return execute(self, statement, *arguments, **options)
+
     set_level(shop, "REPEATABLE READ")
-    collect = shop.define()
-    shop.database.execute(READ)
-    connections[shop.database.alias].execute_wrappers.clear()
-    collect("o")
+    with shop.database.begin():
+        shop.database.execute(
+            "SET @a = 1" if database == "mariadb" else "SET a.b = 1"
+        )  # connects, and takes no snapshot
+    monkeypatch.setattr(cursor, "execute", record)
     with shop.database.begin():
         shop.database.execute(READ)
-        collect("p")
-    assert count_warnings(caplog) == 1
-
-
-async def test_async_lock_warns_only_the_task_that_has_the_snapshot(locks, postgres_url, caplog):
-    engine = create_async_engine(postgres_url, isolation_level="REPEATABLE READ")
-    async with holdfast.connect(locks.address) as hf, AsyncSession(engine) as session:
-
-        async def take_lock():
-            async with hf.lock("k"):
-                return count_warnings(caplog)
-
-        hf.once("starts the watching")(take_lock)
-        await session.execute(text("SELECT 1"))
-        assert (await asyncio.create_task(take_lock()), await take_lock()) == (0, 1)
-    await engine.dispose()
-
-
-@only_django
-@pytest.mark.parametrize("database", [POSTGRES])
-def test_isolation_level_of_a_composed_statement_leads_to_the_warning(shop, caplog):
-    collect = shop.define()
-    with shop.database.begin():
-        run_on_driver(shop, compose("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
-        shop.database.execute(READ)
-        collect("o")
-    assert count_warnings(caplog) == 1
+        shop.define()("o")
+    assert (sent[0], len(sent), count_warnings(caplog), shop.state()) == (READ, 2, 0, "done")
+    if kind is DjangoDatabase:
+        assert connections[shop.database.alias].execute_wrappers == []

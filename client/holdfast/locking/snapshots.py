@@ -4,7 +4,8 @@
     time 1  the holder of the customer's lock spends the customer's credit, commits, and releases the lock
     time 2  the transaction gets the lock, still sees the credit, and spends it again
 
-The watchers in `transactions/` report each snapshot when it is taken, so an acquire runs no SQL. Plain locks do not start them.
+`transactions/sqlalchemy/mysql_snapshots.py` reports each snapshot when it is taken, so an acquire runs no SQL. It watches only
+MySQL and MariaDB, where that level is the default. Plain locks do not start it.
 """
 
 from __future__ import annotations

@@ -36,12 +36,10 @@ import django
 from asgiref.sync import AsyncToSync, sync_to_async
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
-from django.db.backends.signals import connection_created
 
 from holdfast.stores.sqlite_paths import find_sqlite_file
 from holdfast.transactions.statements import (
     NO_WRITE,
-    SnapshotWatch,
     StatementWatch,
     WaitingObserver,
     fetch_rows,
@@ -57,8 +55,6 @@ if TYPE_CHECKING:
 
     from holdfast.transactions.statements import TransactionObserver
 
-_is_signal_connected = False
-
 _failure_markers: Final[weakref.WeakValueDictionary[int, _TransactionMarker]] = (
     weakref.WeakValueDictionary()
 )
@@ -66,10 +62,7 @@ _failure_markers: Final[weakref.WeakValueDictionary[int, _TransactionMarker]] = 
 
 
 class _TransactionMarker:
-    """A commit callback that does nothing. A weak reference to it, or to the object that it `keeps`, ends when Django drops it."""
-
-    def __init__(self, keeps: object = None) -> None:
-        self._kept = keeps
+    """A commit callback that does nothing. A weak reference to it ends when Django drops it."""
 
     def __call__(self) -> None:
         pass
@@ -155,11 +148,6 @@ class DjangoTransaction:
         self.owners = (connection,)
 
     @property
-    def is_active(self) -> bool:
-        """Whether an `atomic` block is open."""
-        return bool(self.owner.in_atomic_block)
-
-    @property
     def obstacle(self) -> str | None:
         """A message that explains why Holdfast cannot detect this transaction's commit, or None if it can."""
         if _is_in_committing_block(self.owner):
@@ -213,7 +201,7 @@ class DjangoTransaction:
 
     def _remember_failure(self) -> None:
         """Let later observers of this transaction know that a failed statement may have rolled it back."""
-        if self.is_active and id(self.owner) not in _failure_markers:
+        if self.owner.in_atomic_block and id(self.owner) not in _failure_markers:
             marker = _TransactionMarker()
             _failure_markers[id(self.owner)] = marker
             transaction.on_commit(marker, self.owner.alias)
@@ -295,50 +283,6 @@ class _WatchingWrapper:
             raise
         self._watch.note_statement(sql, driver_connection)
         return result
-
-
-class _SnapshotWrapper:
-    """A Django execute wrapper that stays on its connection, because a snapshot is taken before Holdfast is called."""
-
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
-        options = connection.settings_dict["OPTIONS"]
-        level = None
-        if connection.vendor == "mysql":
-            level = options.get("isolation_level", "read committed")
-        self._watch = SnapshotWatch(connection.vendor, level, connection.Database.Error)
-
-    def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
-        if self._connection.in_atomic_block:
-            with self._connection.wrap_database_errors:
-                self._watch.note_statement(
-                    sql, None, self._connection.connection, self._mark_transaction
-                )
-        return execute(sql, *arguments)
-
-    def _mark_transaction(self) -> DjangoTransaction:
-        """Return an object that lives as long as the open transaction, for the weak references of `SnapshotWatch`."""
-        found = DjangoTransaction(self._connection)
-        if _is_in_transaction(self._connection) and found.obstacle is None:
-            self._connection.on_commit(_TransactionMarker(keeps=found))
-        return found
-
-
-def start_watching() -> None:
-    """Start watching for snapshots on this thread's connections to PostgreSQL and MySQL, and on all that open later."""
-    global _is_signal_connected  # noqa: PLW0603 - the receiver belongs to the process
-    # This runs for every `once` call. Django ignores a repeated receiver, but would keep a finalizer for each `connect`.
-    if not _is_signal_connected:
-        connection_created.connect(_wrap_connection)
-        _is_signal_connected = True
-    for each in _list_connections():
-        _wrap_connection(each)
-
-
-def _wrap_connection(connection: Any, **_: object) -> None:
-    is_wrapped = any(isinstance(each, _SnapshotWrapper) for each in connection.execute_wrappers)
-    if connection.vendor in ("postgresql", "mysql") and not is_wrapped:
-        connection.execute_wrappers.insert(0, _SnapshotWrapper(connection))
 
 
 def _list_connections() -> Sequence[Any]:

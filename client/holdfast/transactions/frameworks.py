@@ -91,9 +91,6 @@ class Transaction(KeepingTransaction, Protocol):
 class Framework(Protocol):
     """The module that watches Django or SQLAlchemy. `session` is what `transaction=` gives for a call, or None."""
 
-    def start_watching(self) -> None:
-        """Install the framework's hooks where they are missing. Importing the module installs nothing."""
-
     def list_open(self, session: Any, /) -> Sequence[Transaction]:
         """Return the caller's open transactions."""
 
@@ -111,6 +108,7 @@ class _Django(Framework, Protocol):
 
 
 class _SQLAlchemy(Framework, Protocol):
+    def start_watching(self) -> None: ...
     def resolve_session(self, given: object, *, is_async: bool) -> Any: ...
     def resolve_owner(self, given: object, *, is_async: bool) -> Any: ...
     def list_keeping(self, owner: Any) -> Sequence[KeepingTransaction]: ...
@@ -192,12 +190,12 @@ class TransactionOption:
                 f"the transaction of {self._name} needs SQLAlchemy 2, not {sys.modules['sqlalchemy'].__version__}; "
                 "install SQLAlchemy 2, or remove transaction= and commit inside the function"
             )
-        for each in filter(None, self.frameworks):
-            each.start_watching()
+        if (orm := self.frameworks.sqlalchemy) is not None:
+            orm.start_watching()
 
     def find_session(self, arguments: Mapping[str, Any]) -> Any:
         """Return the SQLAlchemy session that `transaction=` selects for a call, or None. Raise `TypeError` if it is no session."""
-        self._start_watching()  # for a framework imported since the declaration, and this thread's older connections
+        self._start_watching()  # SQLAlchemy may have been imported since the declaration
         if self._given is True or self._given is False:
             return None
         given = self._given if self.parameter is None else arguments[self.parameter]

@@ -72,7 +72,7 @@ async def refuse_django_transaction() -> None:
         )
 
 
-def _watch_django() -> None:
+def _check_django() -> None:
     django = load_frameworks().django
     if django is None or not django.is_configured():
         refuse_unobservable(
@@ -81,7 +81,6 @@ def _watch_django() -> None:
     obstacle = django.find_obstacle()
     if obstacle is not None:
         refuse_unobservable(obstacle)
-    django.start_watching()
 
 
 def watch_session(given: object, *, is_async: bool) -> Any:
@@ -112,7 +111,7 @@ class KeepingBlock:
         self._is_async = is_async
         self.session: Any = None
         if options.transaction is True:
-            _watch_django()
+            _check_django()
         else:
             self.session = watch_session(options.transaction, is_async=is_async)
         self._earlier_commits = self._count_commits()

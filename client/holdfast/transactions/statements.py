@@ -19,7 +19,6 @@ import re
 import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from holdfast.locking import snapshots
 from holdfast.runtime.logs import log
 from holdfast.runtime.positions import next_position
 
@@ -39,9 +38,6 @@ _MYSQL_STATEMENT_ERRORS: Final = frozenset(
 
 A lock timeout is not among them, because InnoDB can be configured to undo the transaction then.
 """
-
-_MYSQL_DISCONNECTS: Final = frozenset((1053, 1927, 2006, 2013, 2055, 4031))
-"""The MySQL errors of a lost connection."""
 
 _STATES_AFTER_AN_END: Final = ("08", "25P", "57P")
 """The beginnings of PostgreSQL's SQLSTATEs for a lost connection, and for a transaction that was already aborted."""
@@ -98,22 +94,6 @@ _POSTGRESQL_WRITE_QUESTIONS: Final = (
     "SELECT 1 FROM pg_catalog.pg_locks WHERE pid = pg_backend_pid() AND locktype IN ('relation', 'object') "
     "AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock') LIMIT 1",
 )
-
-_SET_LEVEL: Final = re.compile(
-    r"\s*set\s+(?:transaction\s[^;]*?level\s+(?P<level>\w+)|[^;]*?isolation)", re.IGNORECASE
-)
-"""Matches a statement that sets the isolation level. Without the group `level`, it may affect later transactions too."""
-_SNAPSHOT_LEVELS: Final = {"mysql": ("repeatable",), "postgresql": ("repeatable", "serializable")}
-"""The first words of the levels that keep one snapshot. At SERIALIZABLE, every read of MySQL locks the newest rows."""
-_TAKES_SNAPSHOT: Final = {
-    "mysql": re.compile(
-        r"[\s(]*(?:select|with)\b(?=.*\bfrom\b)(?!.*\b(?:for\s+(?:update|share)|share\s+mode)\b)",
-        re.DOTALL,
-    ),
-    "postgresql": re.compile(
-        r"[\s(]*(?:select|with|insert|update|delete|merge|call|declare|<unreadable)\b"
-    ),
-}
 
 
 class Write(NamedTuple):
@@ -234,7 +214,7 @@ class StatementWatch:
 
     def note_statement(self, statement: object, driver_connection: object = None) -> None:
         """Update the tracked writes and savepoints after a SQL statement has succeeded. An unreadable one counts as a write."""
-        sql = _read_text(statement, driver_connection)
+        sql = read_text(statement, driver_connection)
         judge = _judge_write if len(sql) <= _CACHED_CHARACTERS_MAX else _judge_write.__wrapped__
         if (is_write := sql.startswith("<unreadable") or judge(sql, self._database)) is None:
             self._last_guess = Write(next_position(), sql)
@@ -301,65 +281,7 @@ class StatementWatch:
         return self._failures[-1] if self._failures else 0
 
 
-class SnapshotWatch:
-    """Follows the isolation level of one connection to PostgreSQL or MySQL, and reports its snapshots to `locking/snapshots.py`."""
-
-    def __init__(self, database: str, declared_level: str | None, errors: type[Exception]) -> None:
-        """Start following. Unless `declared_level` rules snapshots out, the database is asked at the first read."""
-        self._database, self._errors = database, errors
-        self._level = declared_level and declared_level.lower()
-        if self._level is not None and self._level.startswith(_SNAPSHOT_LEVELS[database]):
-            self._level = None
-        self._chooser: weakref.ref[snapshots.DatabaseTransaction] | None = None
-        self._chosen_level = ""  # by a statement of the transaction `_chooser`
-        self._reader: weakref.ref[snapshots.DatabaseTransaction] | None = None
-
-    def note_statement(
-        self,
-        statement: object,
-        level: str | None,
-        connection: Any,
-        find_transaction: Callable[[], Any],
-    ) -> None:
-        """Note a statement that is about to run on the DB-API `connection`. `level` overrides the connection's usual level."""
-        if match := _SET_LEVEL.match(sql := _read_text(statement, connection)):
-            if match["level"]:
-                self._chooser, self._chosen_level = weakref.ref(find_transaction()), match["level"]
-            else:
-                self._level = None
-            return
-        if self._chooser is not None and snapshots.is_active(self._chooser):
-            level = self._chosen_level
-        level, levels = level or self._level, _SNAPSHOT_LEVELS[self._database]
-        if (level and not level.lower().startswith(levels)) or snapshots.is_active(self._reader):
-            return
-        if _TAKES_SNAPSHOT[self._database].match(_strip_quotes(sql)):
-            if level is None:
-                self._level = level = self._ask_level(connection)
-            if level and level.lower().startswith(levels):
-                self._reader = weakref.ref(transaction := find_transaction())
-                snapshots.note_snapshot(transaction)
-
-    def _ask_level(self, connection: Any) -> str | None:
-        """Return the connection's level, "autocommit", or None if MySQL refuses the question, which takes no snapshot.
-
-        An error that ends the transaction is raised, in place of the error that the application's statement would have met.
-        """
-        question = "SHOW transaction_isolation"
-        if self._database == "mysql":
-            question = "SHOW VARIABLES WHERE Variable_name IN ('autocommit', 'transaction_isolation', 'tx_isolation')"
-        try:
-            answer = str(fetch_rows(connection, question)).lower()
-        except self._errors as error:
-            if self._database == "postgresql" or _read_mysql_code(error) in _MYSQL_DISCONNECTS:
-                raise
-            return None
-        if "'on'" in answer or getattr(connection, "autocommit", None) is True:
-            return "autocommit"
-        return next((each for each in _SNAPSHOT_LEVELS[self._database] if each in answer), "other")
-
-
-def _read_text(statement: Any, connection: object) -> str:
+def read_text(statement: Any, connection: object) -> str:
     """Return a statement's text, or a placeholder. psycopg's objects need their DB-API `connection`."""
     if isinstance(statement, str):
         return str.__str__(statement)  # a subclass may be unhashable
@@ -373,7 +295,7 @@ def _read_text(statement: Any, connection: object) -> str:
     return f"<unreadable {type(statement).__name__}>"
 
 
-def _strip_quotes(sql: str) -> str:
+def strip_quotes(sql: str) -> str:
     """Return a statement in lower case, without its comments, and with an x for each string and quoted name."""
     return _QUOTED.sub(lambda it: " x" if it[1] else " ", sql).lower()
 
@@ -383,7 +305,7 @@ def _judge_write(sql: str, database: str) -> bool | None:
     """Return whether a statement writes, or None if its text does not tell."""
     if sql[:6].lower() in ("insert", "update", "delete"):
         return True
-    bare = _strip_quotes(sql)
+    bare = strip_quotes(sql)
     if not (query := _QUERY.match(bare)) or _UNCOUNTED_WRITE.search(bare):
         return True
     known = _MYSQL_READING_NAME if database == "mysql" else _READING_NAME
@@ -436,12 +358,13 @@ def has_survived_failure(driver_connection: object, error: BaseException) -> boo
     """Return whether the database driver confirms that a failed statement did not roll back the statements before it."""
     if (status := _read_status(driver_connection)) is not None:
         return status in (_IDLE, _IN_TRANSACTION)
-    if (code := _read_mysql_code(error)) is not None:
+    if (code := read_mysql_code(error)) is not None:
         return code in _MYSQL_STATEMENT_ERRORS
     return getattr(driver_connection, "in_transaction", None) is True  # SQLite
 
 
-def _read_mysql_code(error: BaseException) -> int | None:
+def read_mysql_code(error: BaseException) -> int | None:
+    """Return the number of a MySQL driver's error, or None for any other error."""
     return error.args[0] if error.args and type(error.args[0]) is int else None
 
 

@@ -15,9 +15,9 @@ from sqlalchemy import Dialect, Engine, exc
 
 from holdfast.runtime.logs import log
 from holdfast.transactions.sqlalchemy.listeners import SharedListeners, listen_at_one_of
+from holdfast.transactions.sqlalchemy.mysql_snapshots import report_snapshot
 from holdfast.transactions.statements import (
     EARLIER_WRITE,
-    SnapshotWatch,
     StatementWatch,
     fetch_rows,
     has_aborted_transaction,
@@ -36,9 +36,8 @@ if TYPE_CHECKING:
     from holdfast.transactions.statements import Write
 
 _UNREAD_STATEMENTS_MAX: Final = 32
-_SNAPSHOT_KEY: Final = "holdfast_snapshot_watch"
 _STATEMENT_EVENTS: Final = ("do_execute", "do_executemany", "do_execute_no_params")
-_DATABASES: Final = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
+_MYSQL_DIALECTS: Final = ("mysql", "mariadb")
 
 _dialect_listeners: Final = SharedListeners(Dialect)
 
@@ -55,7 +54,7 @@ class _TransactionWatch(StatementWatch):
         _watch_dialect(connection)
         name, transaction = connection.dialect.name, connection.get_transaction()
         sqlite = find_driver_connection(connection) if name == "sqlite" else None
-        super().__init__(_DATABASES.get(name, name), sqlite)
+        super().__init__("mysql" if name in _MYSQL_DIALECTS else name, sqlite)
         self.transaction: Final = transaction and weakref.ref(transaction)
         self.unread: Final[list[tuple[object, weakref.ref[object]]]] = []
         """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
@@ -69,7 +68,7 @@ def watch_statements(on_error: Callable[[ExceptionContext], Any]) -> None:
         _dialect_listeners.add(name, _announce_statement)
     _dialect_listeners.add("handle_error", on_error)
     if any(map(_dialect_listeners.is_postponed, _STATEMENT_EVENTS)):
-        # An engine that no session uses can take snapshots too.
+        # An engine that no session uses can take snapshots on MySQL too.
         listen_at_one_of(_watch_dialect, (Engine, "begin"), (Engine, "engine_connect"))
 
 
@@ -86,16 +85,8 @@ def _announce_statement(_: object, statement: object, *details: Any) -> None:
         find_watch(connection, unread_max=_UNREAD_STATEMENTS_MAX).unread.append(
             (statement, weakref.ref(context))
         )
-    if (dialect := connection.dialect).name in _DATABASES and connection.get_transaction():
-        pooled = connection.connection
-        if (watch := pooled.info.get(_SNAPSHOT_KEY)) is None:
-            watch = pooled.info[_SNAPSHOT_KEY] = SnapshotWatch(
-                _DATABASES[dialect.name],
-                connection.default_isolation_level,
-                dialect.loaded_dbapi.Error,
-            )
-        level = connection.get_execution_options().get("isolation_level")
-        watch.note_statement(statement, level, pooled.dbapi_connection, connection.get_transaction)
+    if connection.dialect.name in _MYSQL_DIALECTS:
+        report_snapshot(connection, statement)
 
 
 def find_watch(
