@@ -45,6 +45,7 @@ MODULES: Final = (
     "holdfast.fencing.sql",
     "holdfast.pytest_plugin",
     "holdfast.testing",
+    "holdfast.tracing",
     "holdfast.verifying",
     "holdfast_ledger",
 )
