@@ -7,6 +7,9 @@
 Every line is accounted for, and what no hash covers is reported as such: the records of the last, open block, and the name
 of the cluster. A chain that was forged as a whole is consistent in itself. To detect that, compare the `head` with one that you
 noted elsewhere, or with the `before` of a later file. This module needs no client and no server, and holds one block at a time.
+
+This module has nothing to do with the *verification period* of a store that may have lost records, which the command
+`holdfast verification` and the option `verify=` of `once` concern.
 """
 
 from __future__ import annotations

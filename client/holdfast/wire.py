@@ -2,7 +2,8 @@
 
 This module imports only the standard library and msgspec, so every package may depend on it.
 
-It is not in `protocol/`, because the lock table needs it too, and `protocol/` imports the lock table.
+The types of the requests and responses are in `protocol/`. This module is not, because the lock table needs it too, and
+`protocol/` imports the lock table.
 """
 
 from __future__ import annotations
