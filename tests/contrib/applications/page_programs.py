@@ -10,6 +10,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
+from sqlalchemy import NullPool, create_engine, text
+
 if TYPE_CHECKING:
     import pytest
 
@@ -40,22 +42,34 @@ def import_program(source: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return module
 
 
-def run_tests_of_page(page: str, folder: Path, longer_wait: Edit, **environment: str) -> str:
+def run_tests_of_page(page: str, folder: Path, *edits: Edit, **environment: str) -> str:
     """Write each block that begins with a file name into `folder`, run pytest there, and return its output.
 
-    The only change, `longer_wait`, keeps a busy machine from refusing a request.
+    Each edit changes the blocks that have its text. The environment names a database and a store, as a developer's shell does,
+    and the page's tests must touch neither.
     """
     for block in read_blocks(page):
         if name := re.match(r"# (\w+\.py)\n", block):
-            (folder / name[1]).write_text(block.replace(*longer_wait))
+            fitting = [edit for edit in edits if edit[0] in block]
+            (folder / name[1]).write_text(apply_edits(block, *fitting))
+    real = {
+        "DATABASE_URL": f"sqlite:///{folder}/real.db",
+        "HOLDFAST_ADDRESS": f"sqlite:///{folder}/real-locks.db",
+    }
     ended = subprocess.run(
         [sys.executable, "-m", "pytest", "-q"],
         cwd=folder,
-        env=os.environ | environment | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env=os.environ | real | environment | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
         timeout=100,
         check=False,
     )
     assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert list(folder.glob("real*")) == []
     return ended.stdout
+
+
+def count_users(url: str) -> int:
+    with create_engine(url, poolclass=NullPool).connect() as connection:
+        return connection.scalar(text("SELECT count(*) FROM users"))

@@ -15,7 +15,14 @@ from kit.mysql import to_sqlalchemy_url
 from kit.waiting import WITHIN_SECONDS
 
 from .deposit_races import AMOUNTS, TOTAL, DepositRace
-from .page_programs import Edit, apply_edits, import_program, read_blocks, run_tests_of_page
+from .page_programs import (
+    Edit,
+    apply_edits,
+    count_users,
+    import_program,
+    read_blocks,
+    run_tests_of_page,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -27,9 +34,10 @@ pytestmark = pytest.mark.sampled("sqlalchemy_url")
 
 PAGE = "fastapi.md"
 KEY = "users/1"
-PROGRAM, _, ASYNC_VIEW = read_blocks(PAGE)
+PROGRAM, *_, ASYNC_VIEW = read_blocks(PAGE)
 
 PATIENT = ("WAIT_SECONDS = 5", "WAIT_SECONDS = 50")
+STORE_IN_DATABASE = ('f"memory://{uuid4()}"', 'os.environ["DATABASE_URL"]')
 NO_TRANSACTION = (", transaction=session", "")
 NO_REFRESH = ("session.refresh(user)", "pass")
 QUERY_FOR_UPDATE = (
@@ -206,12 +214,16 @@ def test_lock_that_is_known_to_be_lost_in_the_block_gets_503_and_commits_nothing
     assert (site.deposit(1).status_code, site.read_balance()) == (503, 0)
 
 
-def test_tests_of_the_page_pass_on_a_server(sqlalchemy_url: str, tmp_path: Path) -> None:
-    settings = {"DATABASE_URL": sqlalchemy_url, "HOLDFAST_ADDRESS": sqlalchemy_url}
-    assert "2 passed" in run_tests_of_page(PAGE, tmp_path, PATIENT, **settings)
+@pytest.mark.parametrize(
+    "edits", [(), (STORE_IN_DATABASE,)], ids=["unchanged", "store_in_database"]
+)
+def test_tests_of_the_page_pass_on_a_server(sqlalchemy_url: str, tmp_path: Path, edits) -> None:
+    output = run_tests_of_page(PAGE, tmp_path, PATIENT, *edits, TEST_DATABASE_URL=sqlalchemy_url)
+    assert "3 passed" in output
+    assert count_users(sqlalchemy_url) == 2  # those of the tests without the rollback fixture
 
 
 @pytest.mark.slow
-def test_tests_of_the_page_pass_with_the_settings_shown(tmp_path: Path) -> None:
-    settings = {"DATABASE_URL": "sqlite:///test.db", "HOLDFAST_ADDRESS": "memory://"}
-    assert "2 passed" in run_tests_of_page(PAGE, tmp_path, PATIENT, **settings)
+def test_tests_of_the_page_pass_on_sqlite(tmp_path: Path) -> None:
+    assert "3 passed" in run_tests_of_page(PAGE, tmp_path, PATIENT)
+    assert count_users(f"sqlite:///{tmp_path}/test.db") == 2

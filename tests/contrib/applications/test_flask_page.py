@@ -13,7 +13,14 @@ from werkzeug.security import generate_password_hash
 from kit.mysql import to_sqlalchemy_url
 
 from .deposit_races import AMOUNTS, TOTAL, DepositRace
-from .page_programs import Edit, apply_edits, import_program, read_blocks, run_tests_of_page
+from .page_programs import (
+    Edit,
+    apply_edits,
+    count_users,
+    import_program,
+    read_blocks,
+    run_tests_of_page,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -37,12 +44,12 @@ IMPATIENT = ("LOCK_WAIT_SECONDS=50", "LOCK_WAIT_SECONDS=0")
 NO_TRANSACTION = (", transaction=db.session", "")
 NO_REFRESH = ("db.session.refresh(current_user)", "pass")
 SECOND_QUERY = ("db.session.refresh(current_user)", "db.first_or_404(db.select(User))")
-DEFAULT_ISOLATION = ('{"isolation_level": ISOLATION}', "{}")
+DEFAULT_ISOLATION = ('{"isolation_level": isolation}', "{}")
 COMMIT_IN_HOOK = (
     ("db.session.commit()  # also", "# also"),
     (
-        "db = SQLAlchemy(app)",
-        "db = SQLAlchemy(app); app.teardown_request(lambda _: db.session.commit())",
+        "db.init_app(app)",
+        "db.init_app(app); app.teardown_request(lambda _: db.session.commit())",
     ),
 )
 
@@ -51,7 +58,7 @@ class Site:
     """The page's application, with one user who has signed in through its view."""
 
     def __init__(self, page: Any) -> None:
-        self.app = page.app
+        self.app = page.create_app()
         with self.app.app_context():
             self.engine = page.db.engine
             cheap_hash = generate_password_hash(LOGIN["password"], "pbkdf2:sha256:1")
@@ -61,10 +68,13 @@ class Site:
         assert browser.post("/login", data=LOGIN).status_code == 204
         self._cookie = browser.get_cookie("session").value
 
-    def deposit(self, amount: object) -> Any:
+    def post(self, path: str, **fields: object) -> Any:
         browser = self.app.test_client()
         browser.set_cookie("session", self._cookie)
-        return browser.post("/deposits", json={"amount": amount})
+        return browser.post(path, json=fields)
+
+    def deposit(self, amount: object) -> Any:
+        return self.post("/deposits", amount=amount)
 
     def read_balance(self) -> int:
         with self.engine.connect() as connection:
@@ -85,8 +95,8 @@ def start(locks, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Site
         monkeypatch.setenv("DATABASE_URL", url)
         monkeypatch.setenv("HOLDFAST_ADDRESS", store or locks.address)
         page = import_program(apply_edits(PROGRAM, PATIENT, *edits), monkeypatch)
-        stack.enter_context(page.hf)
         site = Site(page)
+        stack.enter_context(site.app.extensions["holdfast"])
         stack.callback(site.engine.dispose)
         return site
 
@@ -127,6 +137,13 @@ def test_more_requests_than_connections_all_count(sqlalchemy_url: str, start) ->
     assert (sorted(balances), site.read_balance()) == (list(range(1, requests + 1)), requests)
 
 
+def test_concurrent_requests_get_one_bonus(sqlalchemy_url: str, start) -> None:
+    site = start(sqlalchemy_url, store=sqlalchemy_url)
+    with ThreadPoolExecutor(4) as pool:
+        balances = [each.json["balance"] for each in pool.map(site.post, ["/bonus"] * 4)]
+    assert (balances, site.read_balance()) == ([10] * 4, 10)
+
+
 def test_refused_requests_change_nothing(sqlite_url: str, start, observer) -> None:
     site = start(sqlite_url, IMPATIENT)
     with observer.lock(KEY):
@@ -152,11 +169,12 @@ def test_view_that_raises_rolls_back_and_releases(sqlite_url: str, start, observ
 
 
 def test_tests_of_the_page_pass_on_a_server(sqlalchemy_url: str, tmp_path: Path) -> None:
-    settings = {"DATABASE_URL": sqlalchemy_url, "HOLDFAST_ADDRESS": sqlalchemy_url}
-    assert "2 passed" in run_tests_of_page(PAGE, tmp_path, PATIENT, SECRET_KEY="test", **settings)  # noqa: S106 - of the test
+    output = run_tests_of_page(PAGE, tmp_path, PATIENT, TEST_DATABASE_URL=sqlalchemy_url)
+    assert "3 passed" in output
+    assert count_users(sqlalchemy_url) == 1  # that of the concurrent test
 
 
 @pytest.mark.slow
-def test_tests_of_the_page_pass_with_the_settings_shown(tmp_path: Path) -> None:
-    settings = {"DATABASE_URL": "sqlite:///test.db", "HOLDFAST_ADDRESS": "memory://"}
-    assert "2 passed" in run_tests_of_page(PAGE, tmp_path, PATIENT, SECRET_KEY="test", **settings)  # noqa: S106 - of the test
+def test_tests_of_the_page_pass_on_sqlite(tmp_path: Path) -> None:
+    assert "3 passed" in run_tests_of_page(PAGE, tmp_path, PATIENT)
+    assert count_users(f"sqlite:///{tmp_path}/instance/test.db") == 1
