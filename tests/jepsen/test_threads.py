@@ -97,6 +97,7 @@ def list_holds_before_the_session_ends(monkeypatch):
 
         def __init__(self, thread):
             self.run_coroutine, self.call_soon = thread.run_coroutine, thread.call_soon
+            self.guard = thread.guard
 
     monkeypatch.setattr(LoopThread, "_start_shutdown", list_and_shut_down)
     monkeypatch.setattr(

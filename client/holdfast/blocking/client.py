@@ -354,6 +354,7 @@ class Client(BlockingClusterCalls):
         options = parse_options(keywords)
         scheduler = Scheduler({self: bind_functions(functions, is_async=False)}, options)
         thread = self._ensure_loop_thread()
+        thread.guard.check_write("reconcile")
         listing = list_open_keys(thread.client, scheduler.list_prefixes(self))
         scheduler.add_keys(self, thread.run_coroutine(listing))
         heartbeats = HeartbeatWriter(scheduler.handlers_by_client[self], boot_seconds)

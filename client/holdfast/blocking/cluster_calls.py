@@ -161,6 +161,7 @@ class BlockingClusterCalls(ABC):
     ) -> Forced:
         """Release the lock on `key` without its holder's cooperation."""
         thread = self._ensure_loop_thread()
+        thread.guard.check_write("force_release")
         work = thread.client.force_release(key, reason=reason, operator=operator, token=token)
         return thread.run_coroutine(work)
 
@@ -179,6 +180,7 @@ class BlockingClusterCalls(ABC):
     ) -> bool:
         """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`."""
         thread = self._ensure_loop_thread()
+        thread.guard.check_write("resolve")
         work = thread.client.resolve(
             key,
             token=token,
@@ -203,6 +205,7 @@ class BlockingClusterCalls(ABC):
     ) -> None:
         """Declare that records under `prefix` may be lost, so that `once` handlers with `verify=True` call `recover` first."""
         thread = self._ensure_loop_thread()
+        thread.guard.check_write("start_verification")
         thread.run_coroutine(
             thread.client.start_verification(
                 prefix, reason=reason, operator=operator, duration=duration
@@ -215,6 +218,7 @@ class BlockingClusterCalls(ABC):
     ) -> None:
         """End or shorten the period in which `once` handlers with `verify=True` call `recover` first for keys under `prefix`."""
         thread = self._ensure_loop_thread()
+        thread.guard.check_write("end_verification")
         thread.run_coroutine(
             thread.client.end_verification(prefix, reason=reason, operator=operator, after=after)
         )
@@ -233,6 +237,7 @@ class BlockingClusterCalls(ABC):
     ) -> ImportResult:
         """Import `once` records from another store, and start a verification period. A conflict never overwrites a record."""
         thread = self._ensure_loop_thread()
+        thread.guard.check_write("import_records")
         return thread.run_coroutine(
             thread.client.import_records(
                 list(records), floor=floor, operator=operator, prefix=prefix

@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from holdfast.locking.core import ClientCore
     from holdfast.options import LockOptions
     from holdfast.stores.direct_calls import DirectCalls
+    from holdfast.stores.write_guard import WriteGuard
     from holdfast.wire import AttemptMark
 
 
@@ -72,6 +73,7 @@ T = TypeVar("T")
 class EventLoopThread(Protocol):
     """The part of `LoopThread` that the driver uses."""
 
+    guard: WriteGuard
     is_stopped: bool
 
     def run_coroutine(
@@ -114,6 +116,7 @@ class BlockingDriver:
         user: object,
     ) -> ClientHold:
         """Acquire `keys` for `user`, and return the held lock. Save the result at once: a signal may interrupt any later call."""
+        self._thread.guard.check_acquire(keys, options)
         started_at = self._now()
         job = find_pool_job() if thread.is_pooled else None
         holder = choose_holder(self._holds, keys, options, thread, job)

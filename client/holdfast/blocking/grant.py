@@ -14,12 +14,14 @@ if TYPE_CHECKING:
 
     from holdfast.blocking.driver import BlockingDriver
     from holdfast.sessions.session import Session
+    from holdfast.stores.write_guard import WriteGuard
 
 
 class CoroutineRunner(Protocol):
     """An interface for running coroutines on the client's event loop from another thread."""
 
     driver: BlockingDriver
+    guard: WriteGuard
 
     def run_coroutine(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine on the client's event loop and wait for it to finish."""
@@ -54,6 +56,7 @@ class BlockingGrant(Grant):
     ) -> None:
         """Store `result` durably and release the lock. Until the result expires, acquiring the key raises `AlreadyDone`."""
         self._hold.raise_if_lost()
+        self._runner.guard.check_write("grant.complete")
         retain_ms, keys = prepare_completion(self, result, retain, key)
         self._runner.driver.complete(self._hold, result, retain_ms, keys)
 

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from holdfast.blocking.gevent_thread import HubResult, NativeThread
     from holdfast.locking.core import ClientCore
     from holdfast.settings import Settings
+    from holdfast.stores.write_guard import WriteGuard
 
     ResultOrError = tuple[Any, BaseException | None]
     ResultQueue = SimpleQueue[ResultOrError] | HubResult[ResultOrError]
@@ -72,6 +73,7 @@ class LoopThread:
         self._forks = forks.count_forks()
         self._host: LoopThread = self
         """The object that runs the loop."""
+        self.guard: WriteGuard = ports.guard
         self.is_stopped: bool = False
         self._calls: set[CrossThreadCall] = set()
         self._has_ended = False

@@ -1,4 +1,4 @@
-"""Builds the address of a store from the settings of a Django database, as Django's own backends read them.
+"""Reads the settings of a Django database as Django's own backends do: the address of its store, and whether it is for tests.
 
 Invariant: settings that led to a store in an earlier release lead to the same store, because another would lack its records.
 The exception is a `service` that Django ignores, which earlier releases followed only until Django connected.
@@ -15,6 +15,8 @@ from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
 from holdfast.contrib._mysql_option_files import read_if_pymysql_cannot
 from holdfast.runtime.logs import log
@@ -49,6 +51,8 @@ _MYSQL_TLS_NAMES: Final = {
 """The option of an address for each key of `OPTIONS["ssl"]`. The drivers ignore keys that they do not know."""
 _LOGIN: Final = ("user", "password", "host", "port")
 _PLAIN_NAME: Final = re.compile(r"[\w.$-]*")
+_WORKER_SUFFIX: Final = r"(?:_\d+)?"
+"""What `--parallel` may add to the name of a test database."""
 
 
 def build_address(connection: Any) -> str:
@@ -72,6 +76,23 @@ def build_address(connection: Any) -> str:
             '"memory://name-of-the-test"'
         )
     return address
+
+
+def is_test_database(connection: Any) -> bool:
+    """Return whether a Django connection has the name of its test database, or of that of the alias which it mirrors."""
+    test = connection.settings_dict.get("TEST", {})
+    if mirrored := test.get("MIRROR"):
+        test = connections[mirrored].settings_dict["TEST"]
+    chosen_name = _to_text(test.get("NAME"))
+    if connection.vendor == "sqlite":  # without a chosen name, it is in memory and has no store
+        extension = Path(chosen_name).suffix
+        stem = chosen_name.removesuffix(extension)
+        pattern = re.escape(stem) + _WORKER_SUFFIX + re.escape(extension)
+    elif chosen_name:
+        pattern = re.escape(chosen_name) + _WORKER_SUFFIX
+    else:
+        pattern = f"{TEST_DATABASE_PREFIX}.*"
+    return re.fullmatch(pattern, str(connection.settings_dict["NAME"])) is not None
 
 
 def _build_sqlite_address(database: dict[str, Any]) -> str | None:

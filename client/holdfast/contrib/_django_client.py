@@ -32,12 +32,12 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import NO_DB_ALIAS
-from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.db.backends.signals import connection_created
 
 from holdfast.blocking.client import Client, connect_sync
-from holdfast.contrib._django_address import build_address
-from holdfast.settings import Settings
+from holdfast.contrib._django_address import build_address, is_test_database
+from holdfast.contrib._django_guard import RealDatabaseGuard
+from holdfast.settings import Ports, Settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,7 +61,7 @@ class _StoreClient:
 
     def disconnect(self) -> None:
         """Close the client, and replace it with one that connects at its first call."""
-        old, self.client = self.client, connect_sync(self.address, **self.options)
+        old, self.client = self.client, _create_guarded_client(self.address, self.options)
         old.close()
 
 
@@ -146,26 +146,26 @@ def read_store_settings() -> tuple[Any, dict[str, Any]]:
 
 def connect_to_store(address: Any, options: dict[str, Any]) -> Client:
     """Return a new client for the result of `read_store_settings`."""
-    if _is_worker_of_test_run() and _find_test_database(suffix=r"_\d+") is not None:
+    if _is_worker_of_test_run() and re.search(r"_\d+$", _find_test_database() or ""):
         _end_pause_of_copy(address)
-    return connect_sync(address, **options)
+    return _create_guarded_client(address, options)
+
+
+def _create_guarded_client(address: Any, options: dict[str, Any]) -> Client:
+    checked = connect_sync(address, **options)._settings  # noqa: SLF001 - our own client, which has opened nothing
+    return Client(checked, functools.partial(Ports, guard=RealDatabaseGuard(address)))
 
 
 def _is_worker_of_test_run() -> bool:
     return "django.test.runner" in sys.modules and multiprocessing.parent_process() is not None
 
 
-def _find_test_database(suffix: str = "") -> str | None:
-    """Return the name of the default database, if it has the current store and is named as Django names a test database.
-
-    `suffix` is a pattern that must follow that name.
-    """
+def _find_test_database() -> str | None:
+    """Return the name of the default database, if it has the current store and is named as Django names a test database."""
     if getattr(settings, "HOLDFAST_ADDRESS", None):
         return None
-    database = connections[DEFAULT_DB_ALIAS].settings_dict
-    name, chosen_name = str(database["NAME"]), database.get("TEST", {}).get("NAME")
-    pattern = re.escape(str(chosen_name)) if chosen_name else f"{TEST_DATABASE_PREFIX}.*"
-    return name if re.fullmatch(pattern + suffix, name) else None
+    connection = connections[DEFAULT_DB_ALIAS]
+    return str(connection.settings_dict["NAME"]) if is_test_database(connection) else None
 
 
 @functools.cache

@@ -53,7 +53,8 @@ def get_client() -> holdfast.Client:
 
     Each call of the client uses the store at `settings.HOLDFAST_ADDRESS`, or else the database that Django's default connection
     names at that time. With SQLite, the store is a file beside the database. A call raises `ImproperlyConfigured` if there is no
-    such store. `settings.HOLDFAST_OPTIONS` has further arguments of `connect_sync`. A test gets an empty store like this:
+    such store, or if a test without a test database would store a record in the real one. `settings.HOLDFAST_OPTIONS` has further
+    arguments of `connect_sync`. A test gets an empty store like this:
 
         def setUp(self):
             self.enterContext(override_settings(HOLDFAST_ADDRESS=f"memory://{uuid4()}", HOLDFAST_OPTIONS={}))
