@@ -46,6 +46,26 @@ LOAD_BEFORE_THE_LOCK = {
     "return super().get_object(request, object_id, from_field)": "return account",
 }
 RELEASE_BEFORE_THE_COMMIT = {", transaction=True": ""}
+PYTEST = ("-m", "pytest", "--disable-plugin-autoload", "-p", "pytest_django.plugin")
+RECEIPT_TESTS = """
+import pytest
+from django.db import transaction
+from bank.locks import hf
+
+@hf.once("orders/1/receipt")
+def send_receipt() -> None:
+    print("SENT")
+
+@pytest.mark.parametrize("run", [1, 2])
+class TestReceipt:
+    def test_with_rollback(self, db, run):
+        with transaction.atomic():
+            send_receipt()
+        assert list(hf.all_closures(by="done"))
+
+    def test_with_flush(self, transactional_db, run):
+        send_receipt()
+"""
 
 
 def read_files(changes=None):
@@ -106,16 +126,32 @@ def test_every_recipe_answers_409_for_a_held_lock_and_503_without_a_store(tmp_pa
     assert send_requests(tmp_path, "refuse") == {"held": [409] * 5, "down": [503] * 5}
 
 
+def run_tests_of_the_page(project):
+    assert "Ran 2 tests" in run_python(project, "manage.py", "test", settings=SETTINGS)
+    assert "1 passed" in run_python(project, *PYTEST, "--ds", SETTINGS, settings=SETTINGS)
+
+
 @pytest.mark.release
 def test_tests_of_the_page_pass(tmp_path, address):
     create_project(tmp_path, address)
-    assert "Ran 2 tests" in run_python(tmp_path, "manage.py", "test", settings=SETTINGS)
+    run_tests_of_the_page(tmp_path)
+
+
+@pytest.mark.release
+def test_finished_key_reaches_the_next_test_unless_each_has_the_store_of_the_page(
+    tmp_path, address
+):
+    create_project(tmp_path, address)
+    append_to_files(tmp_path, {"receipts.py": RECEIPT_TESTS})
+    command = (*PYTEST, "-s", "receipts.py")
+    assert run_python(tmp_path, *command, "--noconftest", settings=SETTINGS).count("SENT") == 1
+    assert run_python(tmp_path, *command, settings=SETTINGS).count("SENT") == 4
 
 
 @pytest.mark.slow
 def test_tests_of_the_page_pass_on_the_sqlite_of_a_new_project(tmp_path):
     create_project(tmp_path)
-    assert "Ran 2 tests" in run_python(tmp_path, "manage.py", "test", settings=SETTINGS)
+    run_tests_of_the_page(tmp_path)
 
 
 def test_command_of_the_page_locks_per_tenant(locks):
