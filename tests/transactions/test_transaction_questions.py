@@ -17,6 +17,7 @@ from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import holdfast
+from holdfast.transactions.statements import StatementWatch
 from kit.mysql import to_sqlalchemy_url
 
 from .test_kept_holds import Refused, define_refusal
@@ -208,6 +209,18 @@ async def test_async_session_is_asked_whether_it_has_written(locks, postgres_url
         with pytest.raises(TypeError, match="SELECT log"):
             await collect("p")
     await engine.dispose()
+
+
+def test_answer_does_not_cover_a_statement_that_is_noted_during_the_question():
+    watch, (read, write) = StatementWatch("postgresql"), STATEMENTS["postgres"]
+
+    def deny_after_another_tasks_statement():
+        watch.note_statement(write)
+        return False
+
+    watch.note_statement(read)
+    assert watch.find_last_write(None, deny_after_another_tasks_statement).sql == write
+    assert watch.find_last_write(None, lambda: True).sql == write
 
 
 def run_on_driver(shop, statement):

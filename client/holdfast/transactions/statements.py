@@ -195,22 +195,33 @@ class StatementWatch:
         waiting.watches.append(self)
         bisect.insort(self._waiting, (waiting.position, weakref.ref(waiting)))
 
+    @property
+    def has_open_guess(self) -> bool:
+        """Whether a statement after `last_write` may have written, and the database has not been asked about that statement."""
+        return self._last_guess > self.last_write
+
     def find_last_write(
         self, driver_connection: Any, ask_postgresql: Callable[[], bool] | None
     ) -> Write:
-        """Return the latest write that was not rolled back. If a later statement only may write, ask the database about it."""
+        """Return the latest write that was not rolled back. If a later statement only may write, ask the database about it.
+
+        Other tasks may note statements while `ask_postgresql` waits. Its answer does not cover those, so they still count.
+        """
+        guess = self._last_guess
         changes = None if self._changes is None else _count_changes(driver_connection)
-        if self._last_guess > self.last_write:
+        if self.has_open_guess:
             if changes is not None:
                 has_written = changes != self._changes and driver_connection.in_transaction
             elif self._database == "postgresql" and ask_postgresql is not None:
                 has_written = ask_postgresql()
             else:
-                return self._last_guess
+                return guess
             if has_written:
-                self.last_write = self._last_guess
-        self._last_guess, self._changes = NO_WRITE, changes
-        return self.last_write
+                self.last_write = max(self.last_write, guess)
+        if self._last_guess is guess:
+            self._last_guess = NO_WRITE
+        self._changes = changes
+        return max(self.last_write, self._last_guess)
 
     def note_statement(self, statement: object, driver_connection: object = None) -> None:
         """Update the tracked writes and savepoints after a SQL statement has succeeded. An unreadable one counts as a write."""

@@ -20,14 +20,18 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from sqlalchemy import Pool, exc, util
+from sqlalchemy import Pool, exc
 
 from holdfast.locking.snapshots import DatabaseTransaction, is_active
 from holdfast.runtime.logs import log
 from holdfast.transactions.sqlalchemy.listeners import ensure_listener, listen_to_object
 from holdfast.transactions.sqlalchemy.statements import (
+    await_answer,
+    await_in_greenlet,
     find_driver_connection,
     find_watch,
+    finish_question,
+    needs_question,
     note_failed_statement,
     note_failure_before_commit,
     restore_disconnect,
@@ -47,8 +51,6 @@ if TYPE_CHECKING:
 
 
 _INFO_KEY: Final = "holdfast_listeners"
-
-_await: Final = getattr(util, "await_", None) or util.await_only  # its name before SQLAlchemy 2.1
 
 _listeners: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[_Listeners]]] = (
     weakref.WeakKeyDictionary()
@@ -323,7 +325,7 @@ def _report_ends(watches: Sequence[ConnectionWatch]) -> None:
 def _await_if_needed(result: object) -> None:
     if inspect.isawaitable(result):
         try:
-            _await(result)  # asyncio's sessions and connections work in a greenlet
+            await_in_greenlet(result)  # asyncio's sessions and connections work in a greenlet
         except exc.MissingGreenlet:
             log.warning("a key stays in doubt: end the transaction through its AsyncSession")
 
@@ -336,7 +338,7 @@ def _must_not_wait(connection: Connection) -> bool:
 class _Listeners:
     """The SQLAlchemy event listeners of one connection. They are never removed, because SQLAlchemy forbids that during an event.
 
-    Any listener makes SQLAlchemy dispatch all events of a connection, so only a connection for which an observer waits gets them.
+    Any listener makes SQLAlchemy dispatch all events of a connection, so only one with an observer or a question gets them.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -421,7 +423,16 @@ class _Listeners:
             raise
         self._ending = []
 
+    def _finish_question(self, connection: Connection) -> None:
+        try:
+            finish_question(connection)
+        except BaseException:  # the connection is discarded, and no further event will follow
+            self._begin_ending(connection)
+            self._fail_ending()
+            raise
+
     def _note_rollback(self, connection: Connection, *_: object) -> None:
+        self._finish_question(connection)
         watches = self._begin_ending(connection)
         for watch in watches:
             watch.note_rollback(connection)
@@ -434,6 +445,7 @@ class _Listeners:
             raise
 
     def _note_commit(self, connection: Connection, *details: object) -> None:
+        self._finish_question(connection)
         # A transaction in two phases, whose event has details, has been prepared and admits no statement.
         needs_check = not details and any(each.has_results for each in self.open)
         try:
@@ -450,6 +462,14 @@ class _Listeners:
 def _find_listeners(connection: Connection) -> _Listeners | None:
     reference = _listeners.get(connection)
     return None if reference is None else reference()
+
+
+def ask_if_needed(connection: Connection) -> None:
+    """Ask an asynchronous connection whether it has written, unless its statements tell. Its transaction's end waits for that."""
+    if needs_question(connection):
+        if _find_listeners(connection) is None:
+            _Listeners(connection)
+        await_answer(connection)
 
 
 def note_error(context: ExceptionContext) -> BaseException | None:

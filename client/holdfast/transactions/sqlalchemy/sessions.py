@@ -22,6 +22,7 @@ from holdfast.runtime.positions import next_position
 from holdfast.stores.sqlite_paths import find_sqlite_file
 from holdfast.transactions.sqlalchemy.connections import (
     ConnectionWatch,
+    ask_if_needed,
     committed,
     note_error,
     watch_for_lock,
@@ -217,10 +218,10 @@ def _find_write_since(session: Session, position: int, *, may_await: bool = Fals
     connections = _list_uncommitted(session)
     writes = [find_watch(each).last_write for each in connections]
     if max(writes, default=NO_WRITE).position <= position:
-        writes = [
-            find_last_write(each, may_ask=may_await or not each.dialect.is_async)
-            for each in connections
-        ]
+        if may_await:
+            for each in connections:
+                ask_if_needed(each)
+        writes = [find_last_write(each, may_ask=not each.dialect.is_async) for each in connections]
     return next((each for each in writes if each.position > position), None)
 
 

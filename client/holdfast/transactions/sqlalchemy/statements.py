@@ -2,16 +2,24 @@
 
 Statements are seen through the dialect's events, because one listener for a `Connection` or an `Engine` would make SQLAlchemy
 dispatch all their events. The rules in `transactions/frameworks.py` govern the two queries of this module.
+
+Several tasks may share an asynchronous connection. SQLAlchemy's adapter queues their statements, so the *question* whether a
+transaction has written goes through that adapter too. `finish_question` makes up for two gaps of the adapter. It does not queue
+COMMIT and ROLLBACK, and on asyncpg it would hide a loss that the question has met:
+
+    time 0  the question finds the connection lost, and the adapter forgets its transaction
+    time 1  the application commits. The adapter knows of no transaction, so it sends nothing and reports success
+    time 2  the application's rows are gone without an error, and the pool has a dead connection
 """
 
 from __future__ import annotations
 
+import asyncio
 import functools
-import sys
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Dialect, Engine, exc
+from sqlalchemy import Dialect, Engine, exc, util
 
 from holdfast.runtime.logs import log
 from holdfast.transactions.sqlalchemy.listeners import SharedListeners, listen_at_one_of
@@ -36,8 +44,14 @@ if TYPE_CHECKING:
     from holdfast.transactions.statements import Write
 
 _UNREAD_STATEMENTS_MAX: Final = 32
+_QUESTIONS_MAX: Final = 32
+"""The most questions that one task waits for in a row, while other tasks keep sending statements that may write."""
+_TEST_QUERY: Final = "SELECT 1"
 _STATEMENT_EVENTS: Final = ("do_execute", "do_executemany", "do_execute_no_params")
 _MYSQL_DIALECTS: Final = ("mysql", "mariadb")
+
+# SQLAlchemy 2.0 has only the second name.
+await_in_greenlet: Final = getattr(util, "await_", None) or util.await_only
 
 _dialect_listeners: Final = SharedListeners(Dialect)
 
@@ -60,6 +74,12 @@ class _TransactionWatch(StatementWatch):
         """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
         self.disconnect: Exception | None = None
         """The driver's error with which `ask_postgresql` has found the connection lost. The application has yet to get it."""
+        self.is_forgotten = False
+        """Whether asyncpg's adapter has forgotten the transaction, because the question has found the connection lost."""
+        self.answered: asyncio.Event | None = None
+        """While a task's question is on its way, the event that is set afterwards."""
+        self.is_ending = False
+        """Whether COMMIT or ROLLBACK is about to be sent. A later question would begin a new transaction."""
 
 
 def watch_statements(on_error: Callable[[ExceptionContext], Any]) -> None:
@@ -120,51 +140,103 @@ def find_last_write(connection: Connection, *, may_ask: bool) -> Write:
     return find_watch(connection).find_last_write(find_driver_connection(connection), ask)
 
 
+def needs_question(connection: Connection) -> bool:
+    """Return whether `connection` is asynchronous, and only PostgreSQL can tell whether its latest statements have written."""
+    if not (connection.dialect.is_async and connection.dialect.name == "postgresql"):
+        return False
+    watch = find_watch(connection)
+    return watch.has_open_guess and not watch.is_ending
+
+
+def await_answer(connection: Connection) -> None:
+    """Ask until an answer covers all statements of an asynchronous connection. Tasks share the question that is on its way.
+
+    The caller must have arranged that `finish_question` runs before the transaction ends.
+    """
+    for _ in range(_QUESTIONS_MAX):
+        if not needs_question(connection):
+            return
+        watch = find_watch(connection)
+        if watch.answered is not None:
+            await_in_greenlet(watch.answered.wait())
+            continue
+        answered = watch.answered = asyncio.Event()
+        try:
+            find_last_write(connection, may_ask=True)
+        finally:
+            watch.answered = None
+            answered.set()
+
+
+def finish_question(connection: Connection) -> None:
+    """Before COMMIT or ROLLBACK, wait for another task's question, and raise the error of a loss that the adapter would hide.
+
+    SQLAlchemy sends neither statement after an exception, so the connection is discarded then.
+    """
+    if (watch := _statements.get(connection)) is None:
+        return
+    watch.is_ending = True
+    try:
+        if watch.answered is not None:
+            await_in_greenlet(watch.answered.wait())
+        is_forgotten, watch.is_forgotten = watch.is_forgotten, False
+        if is_forgotten and find_driver_connection(connection) is not None:
+            connection.exec_driver_sql(
+                _TEST_QUERY
+            ).close()  # fails as COMMIT or ROLLBACK would have
+    except BaseException as error:
+        _discard_connection(connection, error)
+        raise
+
+
 def ask_postgresql(connection: Connection) -> bool:
     """Ask PostgreSQL whether the connection's transaction has written. This also finds a `COPY` that bypassed SQLAlchemy.
 
-    The query bypasses SQLAlchemy, so that a lost connection fails the application's next statement, and not the Holdfast call.
+    The query uses a DB-API cursor, so that a lost connection fails the application's next statement, and not the Holdfast call.
     A transaction that was already aborted, or whose connection is lost, counts as one that has written.
     """
     if find_driver_connection(connection) is None:
         return True
-    finds_row, errors = _prepare_query(connection)
+    dbapi_connection = connection.connection.dbapi_connection
     try:
-        return has_postgresql_written(finds_row)
-    except errors as error:
-        if has_aborted_transaction(error):
+        return has_postgresql_written(functools.partial(fetch_rows, dbapi_connection))
+    except Exception as error:
+        if find_driver_connection(connection) is None:
+            return True  # another task's statement has discarded the connection
+        if _is_disconnect(error, connection):
+            _remember_disconnect(error, connection)
+        elif not isinstance(error, connection.dialect.loaded_dbapi.Error):
+            _discard_connection(connection, error)  # the query may still run, as after a timeout
+            raise
+        elif has_aborted_transaction(error):
             raise _wrap_error(error, connection) from error
-        _remember_disconnect(error, connection)
         return True
     except BaseException as interruption:
-        connection.invalidate(interruption)  # as SQLAlchemy does, because the query may still run
+        _discard_connection(connection, interruption)  # as SQLAlchemy does
         raise
 
 
-def _prepare_query(
-    connection: Connection,
-) -> tuple[Callable[[str], object], tuple[type[Exception], ...]]:
-    """Return a function that tells whether a query finds a row, and the classes of the errors that it may raise."""
-    dbapi_connection: Any = connection.connection.dbapi_connection
-    if connection.dialect.driver != "asyncpg":
-        errors = (connection.dialect.loaded_dbapi.Error,)
-        return functools.partial(fetch_rows, dbapi_connection), errors
+def _is_disconnect(error: Any, connection: Connection) -> bool:
+    """Return whether `error` is that of a lost connection. asyncpg's adapter leaves some of these errors untranslated."""
+    dialect = connection.dialect
+    may_tell = isinstance(error, dialect.loaded_dbapi.Error) or dialect.driver == "asyncpg"
+    return may_tell and dialect.is_disconnect(error, connection.connection, None)
 
-    # SQLAlchemy's adapter forgets its transaction when it meets a lost connection, and would then skip the COMMIT in silence.
-    def finds_row(query: str) -> bool:
-        return bool(dbapi_connection.run_async(lambda it: it.execute(query)) != "SELECT 0")
 
-    asyncpg = sys.modules["asyncpg"]
-    return finds_row, (asyncpg.PostgresError, asyncpg.InterfaceError, ConnectionError)
+def _discard_connection(connection: Connection, reason: BaseException) -> None:
+    if not connection.closed:  # another task may have closed it
+        connection.invalidate(reason)
 
 
 def _remember_disconnect(error: Exception, connection: Connection) -> None:
     """Keep the first error of a lost connection. Later ones lack the server's reason, and psycopg2 gives them another class."""
     dialect, watch = connection.dialect, find_watch(connection)
-    if watch.disconnect is not None or not isinstance(error, dialect.loaded_dbapi.Error):
-        return
-    if dialect.is_disconnect(error, connection.connection, None):
-        error.__context__ = None  # like the traceback, it could keep the connection alive
+    watch.is_forgotten = dialect.driver == "asyncpg"
+    if watch.disconnect is None and isinstance(error, dialect.loaded_dbapi.Error):
+        # A traceback could keep the connection alive. The cause is asyncpg's own error.
+        error.__context__ = None
+        if error.__cause__ is not None:
+            error.__cause__.__traceback__ = None
         watch.disconnect = error.with_traceback(None)
 
 
@@ -207,7 +279,7 @@ def note_failure_before_commit(connection: Connection) -> None:
     if is_told or watch.last_failure:
         return
     try:
-        connection.exec_driver_sql("SELECT 1").close()
+        connection.exec_driver_sql(_TEST_QUERY).close()
     except Exception as error:
         if connection.invalidated:
             raise
