@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
     from holdfast.transactions.frameworks import CommitClient, Transaction, TransactionOption
+    from holdfast.transactions.sqlalchemy.selection import Selection
 
 
 LATE_STORE_WAIT_SECONDS: Final = 5.0
@@ -73,7 +74,7 @@ class CallState(Protocol):
     kept: KeptAttempt | None
     keys: tuple[str, ...]
     options: AttemptOptions
-    session: Any
+    selection: Selection | None
     write_checks: list[Callable[[], object]]
 
     @property
@@ -225,7 +226,9 @@ def _list_owners(call: CallState) -> list[object]:
     """Return the database connections and sessions of the caller's open transactions. Return [] if they can lend it no key."""
     if call.client is None or (not _kept and len(call.keys) == 1):
         return []
-    return [it for each in call.function.transaction.list_open(call.session) for it in each.owners]
+    return [
+        it for each in call.function.transaction.list_open(call.selection) for it in each.owners
+    ]
 
 
 def _find_kept(call: CallState, owners: list[object], key: str) -> KeptAttempt | None:
@@ -279,20 +282,25 @@ def prepare_acquire(call: CallState) -> Flow:
 
 def call_and_note_writes(call: CallState, step: Call) -> Flow:
     """Run the user's function `step` and return its result. Watch its writes in the open transactions, for `has_written`."""
-    frameworks, session = call.function.transaction.frameworks, call.session
-    orm = frameworks.sqlalchemy
+    (django, orm), selection = call.function.transaction.frameworks, call.selection
     if snapshots.readers and not call.hold.has_worked:
-        snapshots.warn_of_old_snapshot(
-            call.hold, orm.list_transactions(session) if orm and session else ()
-        )
-    if orm and call.function.transaction.is_async and (session or call.options.payment):
-        step = orm.ask_database_after(step, session)
-    if not (watches := [it for each in frameworks if each for it in each.watch_writes(session)]):
+        given = orm.list_transactions(selection.owners[0]) if orm and selection else ()
+        snapshots.warn_of_old_snapshot(call.hold, given)
+    if orm and call.function.transaction.is_async and (selection or call.options.payment):
+        step = orm.ask_database_after(step, selection)
+    watches = django.watch_writes() if django else ()
+    if not (watches or selection):
         return (yield step)
     with contextlib.ExitStack() as stack:
         call.write_checks += [stack.enter_context(each) for each in watches]
+        if orm and selection:
+            call.write_checks += [orm.watch_writes(each) for each in selection.owners]
         call.began_at = call.began_at or next_position()
-        return (yield step)
+        try:
+            return (yield step)
+        finally:
+            if orm and selection and (replacement := selection.follow()) is not None:
+                call.write_checks.append(orm.watch_replacement(replacement, call.began_at))
 
 
 def has_written(call: CallState) -> bool:
@@ -349,7 +357,7 @@ def list_awaited(call: CallState) -> list[Transaction]:
     """Return the caller's open transactions, which must commit before the writes of `call` count."""
     if call.client is None:
         return []
-    return call.function.transaction.list_awaited(call.session, call.arguments, call.client)
+    return call.function.transaction.list_awaited(call.selection, call.arguments, call.client)
 
 
 def _keep(

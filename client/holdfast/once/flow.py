@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
     from holdfast.transactions.frameworks import CommitClient
+    from holdfast.transactions.sqlalchemy.selection import Selection
 
 ResultSource: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"]
 """The source of a call's result: the body, `recover` or the store. `settle` may also find none."""
@@ -107,7 +108,7 @@ class OnceCall:
         "kept",
         "keys",
         "options",
-        "session",
+        "selection",
         "user_error",
         "write_checks",
     )
@@ -136,8 +137,8 @@ class OnceCall:
         """The attempt, if its keys stay locked after the call until the caller's database transactions end."""
         self.client: CommitClient | None = None
         """The client that stores the result after the application's transactions. Without one, nothing waits for them."""
-        self.session: Any = None
-        """The SQLAlchemy session that the option `transaction` gives."""
+        self.selection: Selection | None = None
+        """The SQLAlchemy session that the option `transaction` selects."""
         self.keys: tuple[str, ...] = keys
         self.options: AttemptOptions = options
         self.user_error: Exception | None = None

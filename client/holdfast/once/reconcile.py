@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from holdfast.once.restoring import RestoredCall
     from holdfast.results.closed import Closure, Doubt
     from holdfast.results.reconciliation import KeyOutcome
+    from holdfast.transactions.sqlalchemy.selection import Selection
 
 BACKOFF_FRACTION: Final = 0.1
 BACKOFF_FACTOR_MAX: Final = 5
@@ -117,7 +118,7 @@ class KeyLookup:
         self._calls = calls
         self._call: OnceCall = calls[0].call
         self._options = options
-        self._session: Any = None
+        self._selection: Selection | None = None
         """The SQLAlchemy session whose transaction belongs to this lookup, and not to the caller of the pass."""
         self._used_sessions: dict[int, Any] = {}
 
@@ -170,13 +171,14 @@ class KeyLookup:
     def _adopt_session(self) -> bool:
         """Take over the transaction of the call's session if it is free. Return False if another lookup uses the session."""
         call, function = self._call, self._call.function
-        call.session = call.session or function.transaction.find_default_session()
-        if call.session is not None and (orm := function.transaction.frameworks.sqlalchemy):
-            if _session_users.setdefault(id(call.session), self) is not self:
+        call.selection = call.selection or function.transaction.find_default_session()
+        if call.selection is not None and (orm := function.transaction.frameworks.sqlalchemy):
+            session = call.selection.owners[0]
+            if _session_users.setdefault(id(session), self) is not self:
                 return False
-            self._used_sessions[id(call.session)] = call.session
-            is_free = all(each.has_only_read for each in orm.list_open(call.session))
-            self._session = call.session if is_free else None
+            self._used_sessions[id(session)] = session
+            is_free = all(each.has_only_read for each in orm.list_open(session))
+            self._selection = call.selection if is_free else None
         return True
 
     def close(self) -> None:
@@ -195,7 +197,9 @@ class KeyLookup:
 
     def _end_transaction(self, *, commits: bool) -> Any:
         orm = self._call.function.transaction.frameworks.sqlalchemy
-        return orm and self._session and orm.end_transaction(self._session, commits=commits)
+        if orm is None or self._selection is None:
+            return None
+        return orm.end_transactions(self._selection.owners, commits=commits)
 
     def confirm(self, report: ReconciledKey, commit_error: Exception | None) -> ReconciledKey:
         """Return `report`, changed to `failed` or `uncommitted` if the commit failed or the result has not reached the store."""

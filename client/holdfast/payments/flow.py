@@ -407,7 +407,7 @@ class PaymentCall(OnceCall):
             self.hold.outcome, self._booking = None, progress.outcome
         for each in progress.unbooked:
             orm = function.transaction.frameworks.sqlalchemy
-            describe_changes = orm.watch_other_sessions(self.session) if orm else None
+            describe_changes = orm.watch_other_sessions(self.selection) if orm else None
             yield from self._call_user(
                 function.build_book_call(self._body.args, self._body.kwargs, each)
             )

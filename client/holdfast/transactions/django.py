@@ -292,7 +292,7 @@ def _list_connections() -> Sequence[Any]:
     return connections.all(initialized_only=True) if django.VERSION >= (4, 1) else connections.all()
 
 
-def list_open(_session: object = None) -> list[DjangoTransaction]:
+def list_open() -> list[DjangoTransaction]:
     """Return the calling thread's open transactions."""
     return [DjangoTransaction(each) for each in _list_connections() if _is_in_transaction(each)]
 
@@ -316,8 +316,8 @@ def find_obstacle() -> str | None:
     return next((each.obstacle for each in transactions if each.obstacle), None)
 
 
-def watch_writes(_session: object) -> list[contextlib.AbstractContextManager[Callable[[], bool]]]:
-    """Return a context that watches the writes of each open transaction of the calling thread."""
+def watch_writes() -> list[contextlib.AbstractContextManager[Callable[[], bool]]]:
+    """Return a context for each open transaction of the thread. It yields a function that tells whether the block has written."""
     return [each.watch_writes() for each in list_open()]
 
 

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from holdfast.locking.flows import Call, Flow
     from holdfast.locking.snapshots import DatabaseTransaction
     from holdfast.settings import Settings
+    from holdfast.transactions.sqlalchemy.selection import Selection
     from holdfast.transactions.statements import LockObserver, ResultObserver
 
 
@@ -88,39 +89,36 @@ class Transaction(KeepingTransaction, Protocol):
         """
 
 
-class Framework(Protocol):
-    """The module that watches Django or SQLAlchemy. `session` is what `transaction=` gives for a call, or None."""
+class _Django(Protocol):
+    """The module `django.py`."""
 
-    def list_open(self, session: Any, /) -> Sequence[Transaction]:
-        """Return the caller's open transactions."""
-
-    def watch_writes(
-        self, session: Any, /
-    ) -> Sequence[AbstractContextManager[Callable[[], object]]]:
-        """Return contexts that each yield a function, which tells afterwards whether the block has made an uncommitted change."""
-
-
-class _Django(Framework, Protocol):
+    def list_open(self) -> Sequence[Transaction]: ...
+    def watch_writes(self) -> Sequence[AbstractContextManager[Callable[[], object]]]: ...
     def is_configured(self) -> bool: ...
     def is_in_atomic_block(self) -> bool: ...
     def find_obstacle(self) -> str | None: ...
     async def is_awaited_in_transaction(self) -> bool: ...
 
 
-class _SQLAlchemy(Framework, Protocol):
+class _SQLAlchemy(Protocol):
+    """The module `sqlalchemy/sessions.py`."""
+
     def start_watching(self) -> None: ...
-    def resolve_session(self, given: object, *, is_async: bool) -> Any: ...
-    def resolve_owner(self, given: object, *, is_async: bool) -> Any: ...
+    def select(self, given: object, *, is_async: bool) -> Selection | None: ...
+    def list_open(self, session: Any) -> Sequence[Transaction]: ...
+    def watch_writes(self, session: Any) -> Callable[[], object]: ...
+    def watch_replacement(self, session: Any, position: int) -> Callable[[], object]: ...
     def list_keeping(self, owner: Any) -> Sequence[KeepingTransaction]: ...
+    def may_have_changes(self, session: Any) -> bool: ...
     def count_commits(self, owner: Any) -> int: ...
     def list_transactions(self, session: Any) -> Sequence[DatabaseTransaction]: ...
-    def ask_database_after(self, step: Call, named: Any) -> Call: ...
-    def watch_other_sessions(self, named: Any) -> Callable[[], str | None]: ...
-    def end_transaction(self, session: Any, *, commits: bool) -> Any: ...
+    def ask_database_after(self, step: Call, named: Selection | None) -> Call: ...
+    def watch_other_sessions(self, named: Selection | None) -> Callable[[], str | None]: ...
+    def end_transactions(self, sessions: Sequence[Any], *, commits: bool) -> Any: ...
 
 
 class Frameworks(NamedTuple):
-    """The `Framework` for Django and for SQLAlchemy, or None for one that is not to be watched."""
+    """The watchers of Django and of SQLAlchemy, or None for one that is not to be watched."""
 
     django: _Django | None = None
     sqlalchemy: _SQLAlchemy | None = None
@@ -193,7 +191,7 @@ class TransactionOption:
         if (orm := self.frameworks.sqlalchemy) is not None:
             orm.start_watching()
 
-    def find_session(self, arguments: Mapping[str, Any]) -> Any:
+    def find_session(self, arguments: Mapping[str, Any]) -> Selection | None:
         """Return the SQLAlchemy session that `transaction=` selects for a call, or None. Raise `TypeError` if it is no session."""
         self._start_watching()  # SQLAlchemy may have been imported since the declaration
         if self._given is True or self._given is False:
@@ -201,28 +199,35 @@ class TransactionOption:
         given = self._given if self.parameter is None else arguments[self.parameter]
         return None if given is None else self._resolve(given)
 
-    def find_default_session(self) -> Any:
+    def find_default_session(self) -> Selection | None:
         """Return the SQLAlchemy session that is the default of the `transaction=` parameter, if any, for use by `reconcile`."""
         self._start_watching()
-        orm = self.frameworks.sqlalchemy
-        return orm and orm.resolve_session(self._default, is_async=self.is_async)
+        return self._select(self._default)
 
-    def _resolve(self, given: object) -> Any:
+    def _select(self, given: object) -> Selection | None:
         orm = self.frameworks.sqlalchemy
-        if orm and (session := orm.resolve_session(given, is_async=self.is_async)) is not None:
-            return session
+        selection = orm.select(given, is_async=self.is_async) if orm else None
+        return selection if selection is not None and selection.is_session else None
+
+    def _resolve(self, given: object) -> Selection:
+        if (selection := self._select(given)) is not None:
+            return selection
         wanted = "AsyncSession" if self.is_async else "Session"
         raise TypeError(
             f"the transaction of {self._name} is a {type(given).__name__}, which gives no current SQLAlchemy {wanted}; "
             f"pass the {wanted}, a scoped session, a function that returns it, the name of an argument, or False"
         )
 
-    def list_open(self, session: Any) -> list[Transaction]:
-        """Return the calling thread's open Django transactions, and the open transaction of the SQLAlchemy `session`."""
-        return [it for each in self.frameworks if each for it in each.list_open(session)]
+    def list_open(self, selection: Selection | None) -> list[Transaction]:
+        """Return the calling thread's open Django transactions, and the open transactions of the selected SQLAlchemy sessions."""
+        django, orm = self.frameworks
+        found = list(django.list_open()) if django else []
+        if orm and selection:
+            found += [it for each in selection.owners for it in orm.list_open(each)]
+        return found
 
     def list_awaited(
-        self, session: Any, arguments: Mapping[str, Any], client: CommitClient
+        self, selection: Selection | None, arguments: Mapping[str, Any], client: CommitClient
     ) -> list[Transaction]:
         """Return the open transactions that must commit before the result is stored. Warn if a commit cannot be observed."""
         if self._given is True:
@@ -232,8 +237,10 @@ class TransactionOption:
                         f"its argument {name!r} is in a transaction; pass a Session, and name its argument in transaction="
                     )
         awaited = []
-        for each in self.list_open(session):
-            is_unawaitable = self.is_async and session not in each.owners  # Django cannot await
+        sessions = selection.owners if selection else []
+        for each in self.list_open(selection):
+            is_of_django = not any(session in each.owners for session in sessions)
+            is_unawaitable = self.is_async and is_of_django
             if (obstacle := _ASYNC_IN_DJANGO if is_unawaitable else each.obstacle) is not None:
                 self._warn_of_early_result(obstacle)
                 continue

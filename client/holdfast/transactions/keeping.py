@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.holds import HoldRegistry
     from holdfast.transactions.frameworks import KeepingTransaction
+    from holdfast.transactions.sqlalchemy.selection import Selection
 
 SAME_FILE_MESSAGE: Final = (
     "%r is locked for a transaction on the SQLite file of its own lock store, which has one writer at a time, so requests and "
@@ -66,7 +67,7 @@ def refuse_unobservable(reason: str) -> NoReturn:
 async def refuse_django_transaction() -> None:
     """Raise `Unsuitable` if the calling task runs in a Django transaction, whose commit cannot await a release."""
     django = load_frameworks().django
-    if django and (django.list_open(None) or await django.is_awaited_in_transaction()):
+    if django and (django.list_open() or await django.is_awaited_in_transaction()):
         refuse_unobservable(
             "the lock is asynchronous inside Django's atomic(); use a blocking function and holdfast.connect_sync"
         )
@@ -83,14 +84,14 @@ def _check_django() -> None:
         refuse_unobservable(obstacle)
 
 
-def watch_session(given: object, *, is_async: bool) -> Any:
+def watch_session(given: object, *, is_async: bool) -> Selection:
     """Start watching SQLAlchemy, and return the session or the connection that `given` selects. Raise `TypeError` if none."""
     if "sqlalchemy" in sys.modules:
         importlib.import_module("sqlalchemy.orm")  # a program may use only connections
     orm = load_frameworks().sqlalchemy
     if orm is not None and not isinstance(given, type):  # a class would give a new session
         orm.start_watching()
-        found = orm.resolve_owner(given, is_async=is_async)
+        found = orm.select(given, is_async=is_async)
         if found is not None:
             return found
     wanted = "AsyncSession or AsyncConnection" if is_async else "Session or Connection"
@@ -109,22 +110,32 @@ class KeepingBlock:
         self._client = client
         self._options = options
         self._is_async = is_async
-        self.session: Any = None
+        self._selection: Selection | None = None
         if options.transaction is True:
             _check_django()
         else:
-            self.session = watch_session(options.transaction, is_async=is_async)
+            self._selection = watch_session(options.transaction, is_async=is_async)
         self._earlier_commits = self._count_commits()
+
+    def list_selected(self) -> list[Any]:
+        """Return the block's session or connection, and the sessions that have replaced it."""
+        if self._selection is None:
+            return []
+        self._selection.follow()
+        return self._selection.owners
 
     def _count_commits(self) -> int:
         orm = load_frameworks().sqlalchemy
-        return orm.count_commits(self.session) if orm and self.session is not None else 0
+        return orm.count_commits(self._selection.owners[0]) if orm and self._selection else 0
 
     def _list_open(self) -> Sequence[KeepingTransaction]:
         django, orm = load_frameworks()
-        if orm and self.session is not None:
-            return orm.list_keeping(self.session)
-        return django.list_open(None) if django and not self._is_async else ()
+        if orm and self._selection is not None:
+            first, *replacements = self.list_selected()
+            # The commits of a replacement are not counted, so a mere read after one would fail the hold when the session closes.
+            owners = first, *filter(orm.may_have_changes, replacements)
+            return [it for each in owners for it in orm.list_keeping(each)]
+        return django.list_open() if django and not self._is_async else ()
 
     def prepare(self, keys: tuple[str, ...]) -> Flow:
         """Release what ended transactions still keep of `keys`, and return the options with which to acquire them."""
@@ -152,10 +163,10 @@ class KeepingBlock:
     def _is_inside_block_of(self, hold: ClientHold) -> bool:
         """Return whether a block runs under `hold` for the same transaction, which had not begun when that block did."""
         blocks = [] if hold.kept is None else list(hold.kept.blocks.values())
-        if not any(each.session is self.session for each in blocks):
+        if self._selection is not None:
+            return any(self._selection.owners[0] in each.list_selected() for each in blocks)
+        if all(each.list_selected() for each in blocks):
             return False
-        if self.session is not None:
-            return True
         django = load_frameworks().django
         if django is None or not django.is_in_atomic_block():
             return False

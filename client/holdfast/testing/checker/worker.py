@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from contextlib import ExitStack
 
     from holdfast.testing.checker.delivery import Delivery, Role
+    from holdfast.transactions.sqlalchemy.selection import Selection
 
 Action: TypeAlias = Literal["call", "settle", "reconcile"]
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
@@ -199,10 +200,10 @@ class Worker:
     async def act(self, client: Any, action: Action, arguments: Arguments) -> object:
         """Call, settle or reconcile the handler, as `action` says. Then end any transaction of its SQLAlchemy session."""
         function, (args, kwargs) = self.function, arguments
-        session = function.transaction.find_session(
+        selection = function.transaction.find_session(
             function.bind_arguments((*self._leading, *args), kwargs)
         )
-        self.has_session = session is not None
+        self.has_session = selection is not None
         try:
             if action == "settle":
                 result = await resolve(client.settle(self._handler, *args, **kwargs))
@@ -213,10 +214,16 @@ class Worker:
                 with function.begin_call((*self._leading, *args), kwargs, client) as flow:
                     result = await resolve(run_flow(flow, client))
         except BaseException:
-            await resolve(session and session.rollback())
+            await self._end_selected(selection, commits=False)
             raise
-        await resolve(session and session.commit())
+        await self._end_selected(selection, commits=True)
         return result
+
+    async def _end_selected(self, selection: Selection | None, *, commits: bool) -> None:
+        orm = self.function.transaction.frameworks.sqlalchemy
+        if orm and selection:
+            selection.follow()
+            await resolve(orm.end_transactions(selection.owners, commits=commits))
 
     def intercept(self, role: Role, name: str, request: functools.partial[Any]) -> Any:
         """Call a method of the fake provider or books. Faults are injected only into calls that the handler itself makes."""

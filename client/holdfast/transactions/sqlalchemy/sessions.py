@@ -8,12 +8,11 @@ import math
 import operator
 import sys
 import weakref
-from contextlib import nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.orm import Session, SessionTransactionOrigin, attributes, sessionmaker
+from sqlalchemy.orm import Session, SessionTransactionOrigin, attributes
 
 from holdfast.fencing.transactions import is_autocommitting, is_in_transaction
 from holdfast.locking.flows import Call
@@ -33,6 +32,7 @@ from holdfast.transactions.sqlalchemy.listeners import (
     listen_to_object,
     mutex,
 )
+from holdfast.transactions.sqlalchemy.selection import Selection, resolve_owner
 from holdfast.transactions.sqlalchemy.statements import (
     ask_postgresql,
     find_driver_connection,
@@ -43,7 +43,7 @@ from holdfast.transactions.sqlalchemy.statements import (
 from holdfast.transactions.statements import NO_WRITE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from sqlalchemy.orm import SessionTransaction
 
@@ -225,14 +225,14 @@ def _find_write_since(session: Session, position: int, *, may_await: bool = Fals
     return next((each for each in writes if each.position > position), None)
 
 
-def ask_database_after(step: Call, named: Session | None) -> Call:
+def ask_database_after(step: Call, named: Selection | None) -> Call:
     """Wrap an asynchronous `step` to ask the database afterwards whether it has written. The later checks cannot await that."""
     return (
         Call(_call_and_ask, (step, named), {}) if "sqlalchemy.ext.asyncio" in sys.modules else step
     )
 
 
-async def _call_and_ask(step: Call, named: Session | None) -> object:
+async def _call_and_ask(step: Call, named: Selection | None) -> object:
     position = next_position()
     try:
         result = step.function(*step.args, **step.kwargs)
@@ -245,8 +245,8 @@ async def _call_and_ask(step: Call, named: Session | None) -> object:
     return result
 
 
-async def _ask_sessions(named: Session | None, position: int) -> None:
-    for each in filter(None, {named, *list_own_sessions()}):
+async def _ask_sessions(named: Selection | None, position: int) -> None:
+    for each in {*(named.owners if named else ()), *list_own_sessions()}:
         if outer := sys.modules["sqlalchemy.ext.asyncio"].async_session(each):
             await outer.run_sync(_find_write_since, position, may_await=True)
 
@@ -270,7 +270,7 @@ def _describe_changes(session: Session, position: int, unflushed: list[object]) 
     return "an object that is not flushed" if after and not is_same else None
 
 
-def _watch_session(session: Session) -> Callable[[], str | None]:
+def watch_writes(session: Session) -> Callable[[], str | None]:
     """Return a function that names an uncommitted change that the session has made since this call, or returns None."""
     # Statements get their positions when they are read, so the earlier ones must be read first.
     for each in _list_uncommitted(session):
@@ -278,16 +278,27 @@ def _watch_session(session: Session) -> Callable[[], str | None]:
     return functools.partial(_describe_changes, session, next_position(), _list_unflushed(session))
 
 
-def watch_other_sessions(named: Session | None) -> Callable[[], str | None]:
+def watch_replacement(session: Session, position: int) -> Callable[[], str | None]:
+    """Return the function of `watch_writes` for a session that was made after `position`."""
+    return functools.partial(_describe_changes, session, position, [])
+
+
+def may_have_changes(session: Session) -> bool:
+    """Return whether a session has an unflushed object, or an uncommitted statement that may have written. This runs no query."""
+    writes = (find_last_write(each, may_ask=False) for each in _list_uncommitted(session))
+    return bool(_list_unflushed(session)) or any(each != NO_WRITE for each in writes)
+
+
+def watch_other_sessions(named: Selection | None) -> Callable[[], str | None]:
     """Return a function that names a new uncommitted change in any of the caller's sessions except `named`, or returns None."""
-    checks = {each: _watch_session(each) for each in list_own_sessions()}
+    checks = {each: watch_writes(each) for each in list_own_sessions()}
 
     def describe_changes() -> str | None:
-        found = None
+        found, known = None, named.owners if named else []
         for each in list_own_sessions():
             transaction = each.get_transaction()
             # The connection of a test fixture keeps its writes after the session's commit.
-            if transaction is None or each is named or isinstance(each.bind, Connection):
+            if transaction is None or each in known or isinstance(each.bind, Connection):
                 continue
             check = checks.get(each) or functools.partial(_describe_changes, each, 0, [])
             if change := _reported.get(transaction) or check():
@@ -297,54 +308,34 @@ def watch_other_sessions(named: Session | None) -> Callable[[], str | None]:
     return describe_changes
 
 
-def watch_writes(session: Session | None) -> list[nullcontext[Callable[[], str | None]]]:
-    """Return a context that watches the writes of `session`, if there is one."""
-    return [] if session is None else [nullcontext(_watch_session(session))]
-
-
-def end_transaction(session: Session, *, commits: bool) -> Any:
-    """Commit or roll back a session. If an `AsyncSession` wraps the session, return the coroutine that does so."""
+def end_transactions(sessions: Sequence[Session], *, commits: bool) -> Any:
+    """Commit or roll back sessions. If `AsyncSession`s wrap them, return the coroutine that does so."""
     asyncio = sys.modules.get("sqlalchemy.ext.asyncio")
-    outer = (asyncio and asyncio.async_session(session)) or session
-    return outer.commit() if commits else outer.rollback()
+    outers = [(asyncio and asyncio.async_session(each)) or each for each in sessions]
+    methods = [each.commit if commits else each.rollback for each in outers]
+    if not all(isinstance(each, Session) for each in outers):
+        return _await_each(methods)
+    for each in methods:
+        each()
+    return None
 
 
-def resolve_session(given: object, *, is_async: bool) -> Session | None:
-    """Extract the `Session` from `given`, which may be a session, an `AsyncSession` or a callable. Return None if there is none."""
+async def _await_each(methods: Sequence[Callable[[], Any]]) -> None:
+    for each in methods:
+        await each()
+
+
+def select(given: object, *, is_async: bool) -> Selection | None:
+    """Return the selection of the session or the connection that `given` is, wraps or returns, or None if there is none."""
     found = resolve_owner(given, is_async=is_async)
-    return found if isinstance(found, Session) else None
+    if isinstance(found, Session):
+        _session_listeners.extend_to(found)  # its transaction may be older than the listeners
+    return None if found is None else Selection(given, found, is_async=is_async)
 
 
-def resolve_owner(given: object, *, is_async: bool) -> Session | Connection | None:
-    """Return the session or the connection that `given` is, wraps or returns, or None."""
-    asyncio = sys.modules.get("sqlalchemy.ext.asyncio")  # importing it would require greenlet
-    if isinstance(given, sessionmaker) or (
-        asyncio and isinstance(given, asyncio.async_sessionmaker)
-    ):
-        return None  # its new session would not be the caller's
-    if inspect.ismethod(given) and isinstance(given.__self__, Engine):
-        return None  # nor would the connection of `engine.connect`
-    if hasattr(type(given), "cursor"):
-        return None  # a driver's own connection; that of sqlite3 is callable
-    found = given() if callable(given) else given
-    if is_async:
-        if asyncio and isinstance(found, asyncio.AsyncSession):
-            found = found.sync_session
-        elif asyncio and isinstance(found, asyncio.AsyncConnection):
-            found = found.sync_connection
-        else:
-            return None
-    if isinstance(found, Connection):
-        return found
-    if not isinstance(found, Session):
-        return None
-    _session_listeners.extend_to(found)  # its transaction may be older than the listeners
-    return found
-
-
-def list_open(session: Session | None) -> list[SessionCommit]:
+def list_open(session: Session) -> list[SessionCommit]:
     """Return the session's only `SessionCommit` if the session or one of its connections has a transaction."""
-    if session is None or not (session.in_transaction() or _list_open_connections(session)):
+    if not (session.in_transaction() or _list_open_connections(session)):
         return []
     return [_find_session_commit(session)]
 
