@@ -226,9 +226,9 @@ def _list_owners(call: CallState) -> list[object]:
     """Return the database connections and sessions of the caller's open transactions. Return [] if they can lend it no key."""
     if call.client is None or (not _kept and len(call.keys) == 1):
         return []
-    return [
-        it for each in call.function.transaction.list_open(call.selection) for it in each.owners
-    ]
+    transactions = call.function.transaction.list_open(call.selection)
+    routed = call.selection.list_routed() if call.selection else []
+    return [*routed, *(it for each in transactions for it in each.owners)]
 
 
 def _find_kept(call: CallState, owners: list[object], key: str) -> KeptAttempt | None:

@@ -140,7 +140,7 @@ class KeepingBlock:
     def prepare(self, keys: tuple[str, ...]) -> Flow:
         """Release what ended transactions still keep of `keys`, and return the options with which to acquire them."""
         registry = self._client._find_hold_registry()  # noqa: SLF001 - see `KeepingClient`
-        owners: set[int] = set()
+        owners = set(map(id, self._selection.list_routed() if self._selection else ()))
         for transaction in self._list_open():
             owners.update(map(id, transaction.owners))
             if self._is_on_store_file(transaction):

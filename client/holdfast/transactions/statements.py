@@ -15,6 +15,7 @@ import bisect
 import contextlib
 import functools
 import math
+import operator
 import re
 import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -190,10 +191,16 @@ class StatementWatch:
         self._savepoints: list[tuple[str, int, Write, Write, int | None]] = []
         self._failures: list[int] = []
 
-    def add(self, waiting: WaitingObserver) -> None:
-        """Let the rollbacks and failures of this transaction reach `waiting`. The caller must keep `waiting` alive."""
+    def add(self, waiting: WaitingObserver, *, is_backdated: bool = False) -> None:
+        """Let the rollbacks and failures of this transaction reach `waiting`. The caller must keep `waiting` alive.
+
+        If it `is_backdated`, it has waited since the last write, and survives a rollback to a savepoint that was set after that.
+        """
         waiting.watches.append(self)
-        bisect.insort(self._waiting, (waiting.position, weakref.ref(waiting)))
+        position = (
+            max(self.last_activity, EARLIER_WRITE.position) if is_backdated else waiting.position
+        )
+        bisect.insort(self._waiting, (position, weakref.ref(waiting)), key=operator.itemgetter(0))
 
     @property
     def has_open_guess(self) -> bool:

@@ -173,13 +173,15 @@ class ConnectionWatch:
         listeners.add_ending([self], connection)
         self._has_missed_end = True
 
-    def add_result(self, observer: ResultObserver) -> WaitingObserver:
+    def add_result(
+        self, observer: ResultObserver, *, is_backdated: bool = False
+    ) -> WaitingObserver:
         """Let the `observer` of a `once` call wait for the session and all connections, also those attached later."""
         waiting = WaitingObserver(observer, _await_if_needed, began_at=observer.began_at)
         self._results[waiting] = None
         self._has_failed = False
         for statements in self._statements.values():
-            statements.add(waiting)
+            statements.add(waiting, is_backdated=is_backdated)
             if statements.last_failure:
                 statements.note_failure()
         return waiting
@@ -302,6 +304,17 @@ def watch_for_lock(connection: Connection, lock: LockObserver) -> ConnectionWatc
     watch = listeners.lock_watch
     watch.attach(connection, is_callers=True)
     watch.add_lock(lock)
+    return watch
+
+
+def watch_for_result(
+    connections: Sequence[Connection], observer: ResultObserver
+) -> ConnectionWatch:
+    """Let a result wait only for the caller's `connections`, whatever becomes of a session's transaction that has only read."""
+    watch = ConnectionWatch()
+    for each in connections:
+        watch.attach(each, is_callers=True)
+    watch.add_result(observer, is_backdated=True)
     return watch
 
 

@@ -52,6 +52,10 @@ class Selection:
         self.owners.append(found)
         return found
 
+    def list_routed(self) -> list[Connection]:
+        """Return the open connections that the sessions would get from `get_bind`, although they may not have used them yet."""
+        return [it for each in self.owners if self.is_session for it in list_routed(each)]
+
     def _is_removed(self) -> bool:
         """Return whether a scoped session has no current session. Asking for it would make one, which nobody removes."""
         asyncio = sys.modules.get("sqlalchemy.ext.asyncio")
@@ -59,6 +63,21 @@ class Selection:
             asyncio.async_scoped_session if asyncio and self._is_async else scoped_session
         )
         return isinstance(self._given, scoped_class) and not self._given.registry.has()
+
+
+def list_routed(session: Session) -> list[Connection]:
+    """Return the connection that a session's own `get_bind` gives by default, if that is in a transaction.
+
+    A test fixture for Flask-SQLAlchemy gives the sessions of all requests one connection in this way, and `bind` does not show it.
+    """
+    if type(session).get_bind is Session.get_bind:
+        return []
+    try:
+        found = session.get_bind()
+    except Exception as error:  # noqa: BLE001 - the application's own method, which may need a statement or a context
+        log.debug("the session names no default connection: %r", error)
+        return []
+    return [found] if isinstance(found, Connection) and found.in_transaction() else []
 
 
 def resolve_owner(given: object, *, is_async: bool) -> Session | Connection | None:

@@ -25,6 +25,7 @@ from holdfast.transactions.sqlalchemy.connections import (
     committed,
     note_error,
     watch_for_lock,
+    watch_for_result,
 )
 from holdfast.transactions.sqlalchemy.listeners import (
     SharedListeners,
@@ -32,7 +33,7 @@ from holdfast.transactions.sqlalchemy.listeners import (
     listen_to_object,
     mutex,
 )
-from holdfast.transactions.sqlalchemy.selection import Selection, resolve_owner
+from holdfast.transactions.sqlalchemy.selection import Selection, list_routed, resolve_owner
 from holdfast.transactions.sqlalchemy.statements import (
     ask_postgresql,
     find_driver_connection,
@@ -163,11 +164,15 @@ def list_own_sessions() -> list[Session]:
     return [each.session for each in begun if each.session.get_transaction() is each]
 
 
-def _note_connection(session: Session, _: SessionTransaction, connection: Connection) -> None:
+def _note_connection(
+    session: Session, transaction: SessionTransaction, connection: Connection
+) -> None:
     if _session_listeners.is_postponed("after_transaction_create"):
         _note_use(session)
     _add_reference(_connections.setdefault(session, set()), connection)
-    find_watch(connection, may_have_written=connection in _list_binds(session))
+    watch = find_watch(connection, may_have_written=connection in _list_binds(session))
+    if not transaction.nested:
+        watch.joined_by = id(transaction), watch.last_activity
     if commits := _commits.get(session):
         for each in _list_alive(commits):
             each.watch_connection(connection)
@@ -223,6 +228,12 @@ def _find_write_since(session: Session, position: int, *, may_await: bool = Fals
                 ask_if_needed(each)
         writes = [find_last_write(each, may_ask=not each.dialect.is_async) for each in connections]
     return next((each for each in writes if each.position > position), None)
+
+
+def _has_hidden_write(connection: Connection) -> bool:
+    """Return whether PostgreSQL reports a write that no statement has shown, such as a `COPY`. Only a blocking driver is asked."""
+    dialect = connection.dialect
+    return dialect.name == "postgresql" and not dialect.is_async and ask_postgresql(connection)
 
 
 def ask_database_after(step: Call, named: Selection | None) -> Call:
@@ -297,9 +308,10 @@ def watch_other_sessions(named: Selection | None) -> Callable[[], str | None]:
         found, known = None, named.owners if named else []
         for each in list_own_sessions():
             transaction = each.get_transaction()
-            # The connection of a test fixture keeps its writes after the session's commit.
-            if transaction is None or each in known or isinstance(each.bind, Connection):
+            if transaction is None or each in known:
                 continue
+            if isinstance(each.bind, Connection) or list_routed(each):
+                continue  # the connection of a test fixture keeps its writes after the session's commit
             check = checks.get(each) or functools.partial(_describe_changes, each, 0, [])
             if change := _reported.get(transaction) or check():
                 found = _reported[transaction] = change
@@ -423,26 +435,49 @@ class SessionCommit:
     @property
     def owners(self) -> tuple[object, ...]:
         """The objects that identify this transaction: the session, and its open connections, which other sessions may share."""
-        return self._session, *_list_open_connections(self._session)
+        return self._session, *_list_open_connections(self._session), *list_routed(self._session)
 
     @property
     def has_only_read(self) -> bool:
         """Whether the transaction began implicitly with a read, such as the refresh of an attribute, and has written nothing."""
-        session, outermost = self._session, self._session.get_transaction()
+        return (
+            self._has_begun_by_itself()
+            and not _describe_changes(self._session, 0, [])
+            and not any(map(_has_hidden_write, _list_open_connections(self._session)))
+        )
+
+    def _has_begun_by_itself(self) -> bool:
+        """Return whether the session is in a sound transaction that the application has not begun, and that was watched."""
+        outermost = self._session.get_transaction()
         return (
             outermost is not None
             and outermost.is_active  # otherwise a failed flush or commit has undone its writes
             and weakref.ref(outermost) in _tracked
             and outermost.origin is SessionTransactionOrigin.AUTOBEGIN
-            and not session.in_nested_transaction()
-            and not _describe_changes(session, 0, [])
-            and not any(
-                each.dialect.name == "postgresql"
-                and not each.dialect.is_async
-                and ask_postgresql(each)
-                for each in _list_open_connections(session)
-            )
+            and not self._session.in_nested_transaction()
         )
+
+    def _list_written_before(self) -> list[Connection]:
+        """Return the connections with uncommitted writes, if all are older than a session's transaction that has only read.
+
+        That is so when the session has committed to a connection of the caller, and has then refreshed an attribute.
+        """
+        if not self._has_begun_by_itself() or _list_unflushed(self._session):
+            return []
+        written: list[Connection] = []
+        unwritten: list[Connection] = []
+        for each in _list_open_connections(self._session):
+            watch = find_watch(each)
+            user, earlier_activity = watch.joined_by
+            if (
+                user == id(self._session.get_transaction())
+                and watch.last_activity > earlier_activity
+            ):
+                return []
+            (written if watch.last_activity or watch.last_write != NO_WRITE else unwritten).append(
+                each
+            )
+        return [] if not written or any(map(_has_hidden_write, unwritten)) else written
 
     @property
     def sqlite_file(self) -> str | None:
@@ -451,6 +486,8 @@ class SessionCommit:
 
     def observe(self, observer: ResultObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
+        if connections := self._list_written_before():
+            return watch_for_result(connections, observer).has_ended
         watch = self._watch_open_connections()
         waiting = watch.add_result(observer)
         self._assign_to_savepoint([waiting])

@@ -72,6 +72,8 @@ class _TransactionWatch(StatementWatch):
         self.transaction: Final = transaction and weakref.ref(transaction)
         self.unread: Final[list[tuple[object, weakref.ref[object]]]] = []
         """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
+        self.joined_by: tuple[int, int] = 0, 0
+        """The `id` of the session's transaction that has last begun to use the connection, and `last_activity` at that time."""
         self.disconnect: Exception | None = None
         """The driver's error with which `ask_postgresql` has found the connection lost. The application has yet to get it."""
         self.is_forgotten = False
