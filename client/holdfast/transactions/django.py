@@ -8,17 +8,18 @@ is how long it keeps a commit callback:
     the savepoint in which the callback was added rolls back       the same
     an earlier commit callback raises                              the same, although the transaction has committed
 
-`_CommitCallbacks` reports such a drop, and `_TransactionMarker` makes a fact last until the drop. Both use weak references, so
+`_CommitCallbacks` reports such a drop, and `_FailureMarker` makes a fact last until the drop. Both use weak references, so
 nothing but Django may keep a callback alive. If something else does, such as a traceback, the drop shows late, on any thread.
 
 Detecting a `TestCase`, disabled autocommit or an `async_to_sync` caller relies on undocumented attributes. If such an
-attribute is missing, `once` falls back to waiting for the commit, or omits a warning. `_EndWatch` reads the connection's lists of
-savepoints and callbacks.
+attribute is missing, `once` falls back to waiting for the commit, or omits a warning. `_EndWatch` reads the connection's list of
+savepoints, and `_ListedCallback` that of callbacks.
 
 Mistakes to avoid:
 * Keeping a strong reference to a commit callback. Its drop is the only sign of a rollback, so the lock would stay held.
 * Identifying a transaction by its connection. A traceback can keep a skipped callback alive into the connection's next transaction,
-  so a late drop may concern an earlier transaction than the one that is open.
+  so a late drop may concern an earlier transaction than the one that is open. And an earlier callback may open a transaction of its
+  own, before ours has been called.
 """
 
 from __future__ import annotations
@@ -55,38 +56,72 @@ if TYPE_CHECKING:
 
     from holdfast.transactions.statements import TransactionObserver
 
-_failure_markers: Final[weakref.WeakValueDictionary[int, _TransactionMarker]] = (
+_failure_markers: Final[weakref.WeakValueDictionary[int, _FailureMarker]] = (
     weakref.WeakValueDictionary()
 )
 """A marker for each connection, by its `id`, whose open transaction a failed statement may have rolled back during a call."""
 
 
-class _TransactionMarker:
-    """A commit callback that does nothing. A weak reference to it ends when Django drops it."""
+class _ListedCallback:
+    """A method that was added as a commit callback, and is referred to only weakly."""
 
-    def __call__(self) -> None:
+    def __init__(self, connection: Any, method: Callable[[], object]) -> None:
+        """Have Django call `method` when the open transaction commits."""
+        self._connection = connection
+        # A savepoint's rollback drops only the newest callbacks, so the index stays valid.
+        self._index = len(connection.run_on_commit)
+        self._method = weakref.WeakMethod(method)
+        connection.on_commit(method)
+
+    def is_listed(self) -> bool:
+        """Return whether the callback belongs to the open transaction. Django empties its list before it calls any callback."""
+        entries = self._connection.run_on_commit
+        return self._index < len(entries) and self._method() in entries[self._index]
+
+
+class _FailureMarker:
+    """Marks a transaction that a failed statement may have rolled back. Its callback keeps it alive until Django drops that."""
+
+    def __init__(self, connection: Any) -> None:
+        self.callback = _ListedCallback(connection, self._do_nothing)
+
+    def _do_nothing(self) -> None:
         pass
+
+
+def _is_marked_as_failed(connection: Any) -> bool:
+    marker = _failure_markers.get(id(connection))
+    return marker is not None and marker.callback.is_listed()
 
 
 class _CommitCallbacks:
     """The commit callbacks of waiting observers that Django has not dropped yet. It stands in for a rollback hook."""
 
-    def __init__(self, alias: str) -> None:
-        self._alias = alias
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
         self._drop_handlers: dict[weakref.ref[WaitingObserver], Callable[[], None]] = {}
+        self._oldest: _ListedCallback | None = None
 
     @property
     def is_empty(self) -> bool:
         return not self._drop_handlers
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether the callbacks belong to the open transaction. A savepoint's rollback that drops the oldest drops them all."""
+        return self._oldest is not None and self._oldest.is_listed()
 
     def add(self, waiting: WaitingObserver, on_drop: Callable[[], None]) -> None:
         """Have Django call `waiting.end` at the commit, and call `on_drop` once Django has dropped that callback, called or not.
 
         Neither the caller nor `on_drop` may keep a strong reference to `waiting`. When `on_drop` runs, `is_empty` is up to date.
         """
+        is_oldest = self.is_empty
         reference = weakref.ref(waiting, self._report_drop)
         self._drop_handlers[reference] = on_drop
-        transaction.on_commit(waiting.end, self._alias)
+        callback = _ListedCallback(self._connection, waiting.end)
+        if is_oldest:
+            self._oldest = callback
 
     def _report_drop(self, reference: weakref.ref[WaitingObserver]) -> None:
         on_drop = self._drop_handlers.pop(reference)
@@ -100,20 +135,12 @@ class _EndWatch:
         self._connection = connection
         self._observer = observer
         self._thread = threading.get_ident()
-        self._callbacks = _CommitCallbacks(connection.alias)
+        self._callbacks = _CommitCallbacks(connection)
         self._add_callback()
 
     def _add_callback(self) -> None:
         self._savepoints = set(self._connection.savepoint_ids)
-        # A savepoint's rollback drops only the newest callbacks, so the index stays valid.
-        self._index = len(self._connection.run_on_commit)
-        waiting = WaitingObserver(self._observer)
-        self._callback = weakref.WeakMethod(waiting.end)
-        self._callbacks.add(waiting, on_drop=self._follow_drop)
-
-    def _is_callback_listed(self) -> bool:
-        entries = self._connection.run_on_commit
-        return self._index < len(entries) and self._callback() in entries[self._index]
+        self._callbacks.add(WaitingObserver(self._observer), on_drop=self._follow_drop)
 
     def _follow_drop(self) -> None:
         if threading.get_ident() != self._thread:
@@ -134,7 +161,7 @@ class _EndWatch:
             self._observer.discard()  # Django may drop the callback only much later
             return True
         if connection.in_atomic_block and threading.get_ident() == self._thread:
-            return not self._is_callback_listed()  # the block may be that of a later transaction
+            return not self._callbacks.is_listed  # the block may be that of a later transaction
         return bool(connection.autocommit and not connection.in_atomic_block)
 
 
@@ -179,7 +206,7 @@ class DjangoTransaction:
     def _find_observing_wrapper(self) -> _WatchingWrapper | None:
         """Return the wrapper that the earlier observers of this transaction share, if there are any."""
         for wrapper in self.owner.execute_wrappers:
-            if isinstance(wrapper, _WatchingWrapper) and wrapper.has_observers:
+            if isinstance(wrapper, _WatchingWrapper) and wrapper.is_observing:
                 return wrapper
         return None
 
@@ -201,10 +228,8 @@ class DjangoTransaction:
 
     def _remember_failure(self) -> None:
         """Let later observers of this transaction know that a failed statement may have rolled it back."""
-        if self.owner.in_atomic_block and id(self.owner) not in _failure_markers:
-            marker = _TransactionMarker()
-            _failure_markers[id(self.owner)] = marker
-            transaction.on_commit(marker, self.owner.alias)
+        if self.owner.in_atomic_block and not _is_marked_as_failed(self.owner):
+            _failure_markers[id(self.owner)] = _FailureMarker(self.owner)
 
 
 class _WatchingWrapper:
@@ -214,7 +239,7 @@ class _WatchingWrapper:
         self._connection = connection
         self._thread = threading.get_ident()
         self._watch = StatementWatch(connection.vendor, connection.connection)
-        self._callbacks = _CommitCallbacks(connection.alias)
+        self._callbacks = _CommitCallbacks(connection)
 
     def install(self) -> None:
         # `execute_wrapper()` removes the last of the list, and a block of the caller may end before the transaction.
@@ -225,8 +250,9 @@ class _WatchingWrapper:
             self._connection.execute_wrappers.remove(self)
 
     @property
-    def has_observers(self) -> bool:
-        return not self._callbacks.is_empty
+    def is_observing(self) -> bool:
+        """Whether observers wait for the connection's open transaction, and not for one that has ended."""
+        return self._callbacks.is_listed
 
     @property
     def has_hidden_failure(self) -> bool:
@@ -258,13 +284,13 @@ class _WatchingWrapper:
         """Tell `observer` of the transaction's commit or rollback. An earlier failure that still stands counts as a rollback."""
         waiting = WaitingObserver(observer)
         self._watch.add(waiting)
-        if is_aborted(self._connection.connection) or id(self._connection) in _failure_markers:
+        if is_aborted(self._connection.connection) or _is_marked_as_failed(self._connection):
             self._watch.note_failure()
         self._callbacks.add(waiting, on_drop=lambda: self._dismiss(observer))
 
     def _dismiss(self, observer: TransactionObserver) -> None:
         """Report a rollback to an observer whose callback Django has dropped. One that has seen the commit ignores the report."""
-        if not self.has_observers:
+        if self._callbacks.is_empty:
             self.remove()
         observer.discard()
         # On another thread this is the garbage collector, which must not wait.
@@ -272,7 +298,10 @@ class _WatchingWrapper:
             observer.end()
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
-        if not self._connection.in_atomic_block:  # in an earlier commit callback
+        has_ended = not (
+            self._callbacks.is_empty or self.is_observing
+        )  # as in an earlier commit callback
+        if has_ended or not self._connection.in_atomic_block:
             return execute(sql, *arguments)
         driver_connection = self._connection.connection
         try:
