@@ -126,6 +126,13 @@ class KeptAttempt:
         """Poll for the end of the transactions, because one that has not committed may never report its end."""
         self.hold.session.leave_when(self._use.has_ended, self.hold, self._use)
 
+    def discard_result(self, cause: str | None) -> None:
+        """Forget the result, whose rows are not committed. Warn with `cause`, if the caller has no other way to learn of that."""
+        text, self.text = self.text, None
+        if text is not None and cause is not None:
+            message = "%s has returned, but %r stays in doubt, because %s"
+            log.warning(message, self._call.function.name, self._call.keys[0], cause)
+
     def note_end(self, transaction: Transaction) -> Any:
         """Record that `transaction` has ended, and release the lock if no other is open. Async clients get a coroutine to await."""
         if self.open.pop(transaction, None) is None or self.open:
@@ -194,11 +201,12 @@ class _Observer:
     def __init__(self, attempt: KeptAttempt, transaction: Transaction) -> None:
         self._attempt = attempt
         self._transaction = transaction
+        self._earlier_failure = transaction.describe_failure()
         self.began_at: Final = attempt.began_at
 
-    def discard(self) -> None:
+    def discard(self, cause: str | None = None, /) -> None:
         if self._transaction in self._attempt.open:
-            self._attempt.text = None
+            self._attempt.discard_result(self._earlier_failure or cause)
 
     def expect_end(self, _: Callable[[], bool]) -> None:
         self._attempt.expect_end()

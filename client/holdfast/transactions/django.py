@@ -40,6 +40,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from holdfast.stores.sqlite_paths import find_sqlite_file
 from holdfast.transactions.statements import (
+    FAILED_STATEMENT_MESSAGE,
     NO_WRITE,
     StatementWatch,
     WaitingObserver,
@@ -68,15 +69,17 @@ class _ListedCallback:
     def __init__(self, connection: Any, method: Callable[[], object]) -> None:
         """Have Django call `method` when the open transaction commits."""
         self._connection = connection
-        # A savepoint's rollback drops only the newest callbacks, so the index stays valid.
+        # A savepoint's rollback drops only the newest callbacks, so the index stays valid unless a library reorders them.
         self._index = len(connection.run_on_commit)
         self._method = weakref.WeakMethod(method)
         connection.on_commit(method)
 
     def is_listed(self) -> bool:
         """Return whether the callback belongs to the open transaction. Django empties its list before it calls any callback."""
-        entries = self._connection.run_on_commit
-        return self._index < len(entries) and self._method() in entries[self._index]
+        entries, method = self._connection.run_on_commit, self._method()
+        if self._index < len(entries) and method in entries[self._index]:
+            return True
+        return any(method in each for each in entries)
 
 
 class _FailureMarker:
@@ -189,6 +192,13 @@ class DjangoTransaction:
         if self.owner.vendor != "sqlite":
             return None
         return find_sqlite_file(str(self.owner.settings_dict["NAME"]))
+
+    def describe_failure(self) -> str | None:
+        """Return why the transaction can store nothing more, with the remedy, or None if nothing shows that."""
+        if self.owner.needs_rollback or _has_lost_transaction(self.owner):
+            return "its atomic() block could only roll back when the call returned; leave that block before the call"
+        is_failed = is_aborted(self.owner.connection) or _is_marked_as_failed(self.owner)
+        return FAILED_STATEMENT_MESSAGE if is_failed else None
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
         """Tell `observer` when the transaction ends. Return a function that polls for the end, as Django may skip callbacks."""

@@ -82,6 +82,9 @@ class Transaction(KeepingTransaction, Protocol):
     def has_only_read(self) -> bool:
         """Whether the transaction was begun by a read and has written nothing, so that the application need not commit it."""
 
+    def describe_failure(self) -> str | None:
+        """Return why the transaction seems unable to store anything more, with the remedy, or None. This decides no outcome."""
+
     def observe(self, observer: ResultObserver) -> Callable[[], bool]:
         """Tell `observer` when the transaction commits, or when the transaction or a currently open savepoint rolls back.
 

@@ -249,7 +249,7 @@ class _KeptLock:
         self._hold.users[self._use] = None
         self.has_ended = self._transaction.observe_end(self)
 
-    def discard(self) -> None:
+    def discard(self, _cause: str | None = None, /) -> None:
         _note_rollback(self._hold, self._use)
 
     def is_work_committed(self) -> bool:

@@ -20,12 +20,16 @@ import re
 import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from holdfast.runtime.logs import log
 from holdfast.runtime.positions import next_position
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+
+FAILED_STATEMENT_MESSAGE: Final = (
+    "a statement failed in its transaction, which the database may have rolled back; "
+    "put a savepoint around a statement whose error you catch, or roll back before the call"
+)
 
 # libpq's transaction statuses, which psycopg 2 and 3 both report.
 _IDLE: Final = 0
@@ -112,8 +116,8 @@ EARLIER_WRITE: Final = Write(1, "")
 class TransactionObserver(Protocol):
     """A listener for the end of one database transaction. All methods may be called repeatedly."""
 
-    def discard(self) -> None:
-        """Record that the database writes of the `once` call have been, or will be, rolled back."""
+    def discard(self, cause: str | None = None, /) -> None:
+        """Record that the call's writes have been, or will be, rolled back. `cause` is given if the caller cannot see why."""
 
     def end(self) -> Any:
         """Handle the transaction's end, which is a commit unless `discard` was called. For an async function, await the result."""
@@ -162,17 +166,13 @@ class WaitingObserver:
         if not self.is_discarded and any(
             each.last_failure > self.position for each in self.watches
         ):
-            log.warning(
-                "a key stays in doubt, because a statement failed in its transaction and the database may have rolled back "
-                "instead of committing; put a savepoint around a statement whose error you catch"
-            )
-            self.discard()
+            self.discard(FAILED_STATEMENT_MESSAGE)
         self._finish(self.observer.end())
 
-    def discard(self) -> None:
+    def discard(self, cause: str | None = None) -> None:
         """Tell the observer that the database writes of its `once` call were rolled back."""
         self.is_discarded = True
-        self.observer.discard()
+        self.observer.discard(cause)
 
 
 class StatementWatch:

@@ -41,7 +41,7 @@ from holdfast.transactions.sqlalchemy.statements import (
     find_watch,
     watch_statements,
 )
-from holdfast.transactions.statements import NO_WRITE
+from holdfast.transactions.statements import FAILED_STATEMENT_MESSAGE, NO_WRITE, is_aborted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -63,6 +63,14 @@ _References: TypeAlias = set[weakref.ref[T]]
 
 _INFO_KEY: Final = "holdfast_commit_callbacks"
 _QUOTED_CHARACTERS_MAX: Final = 300
+_INACTIVE_SESSION_MESSAGE: Final = (
+    "its session could store nothing more when the call returned, as after a failed flush or commit; "
+    "call rollback() before the call, or pass transaction=False if the function does not use the session"
+)
+_LATE_OBJECTS_MESSAGE: Final = (
+    "its session had unflushed objects after its commit, as in an after_commit listener; "
+    "make the call before the commit, or give it a session of its own"
+)
 _FIRST_SESSION: Final = 1
 """The `hash_key` of the first session of a process."""
 
@@ -483,6 +491,21 @@ class SessionCommit:
     def sqlite_file(self) -> str | None:
         """The file path of the session's default database, or None if that database is not SQLite."""
         return _find_file(self._session.bind)
+
+    def describe_failure(self) -> str | None:
+        """Return why the session seems unable to store anything more, with the remedy, or None."""
+        outermost = self._session.get_transaction()
+        if outermost is not None and weakref.ref(outermost) in committed:
+            return _LATE_OBJECTS_MESSAGE if self._has_late_objects() else None
+        connections = _list_open_connections(self._session)
+        is_lost = any(each.invalidated for each in connections)
+        if is_lost or not self._session.is_active:
+            return _INACTIVE_SESSION_MESSAGE
+        has_failed = any(
+            find_watch(each).last_failure or is_aborted(find_driver_connection(each))
+            for each in connections
+        )
+        return FAILED_STATEMENT_MESSAGE if has_failed else None
 
     def observe(self, observer: ResultObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
