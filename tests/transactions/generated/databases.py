@@ -17,7 +17,16 @@ from kit.proxy import Proxy
 from kit.waiting import block_until
 
 from ..test_transactions import DjangoDatabase
-from .programs import CONNECTION, DJANGO, IN_SAVEPOINT, JOINED, SESSION
+from .programs import (
+    CONNECTION,
+    DJANGO,
+    IN_SAVEPOINT,
+    JOINED,
+    ON_OUTER_CONNECTION,
+    ROUTED,
+    SCOPED,
+    SESSION,
+)
 
 _COLUMNS = "run int, name varchar(20) CHECK (name <> 'invalid'), parent int"
 _DEFERRED = "FOREIGN KEY (parent) REFERENCES notes (id) DEFERRABLE INITIALLY DEFERRED"
@@ -137,10 +146,17 @@ def _has_transaction(driver_connection):
     return bool(is_in_transaction(driver_connection))
 
 
+class RoutedSession(orm.Session):
+    """A session that names its connection only through `get_bind`, as that of Flask-SQLAlchemy does."""
+
+    def get_bind(self, *_, **__):
+        return self.info["connection"]
+
+
 class AlchemyApplication:
     """The engine of an application, and the session or connection of its current request."""
 
-    owners = (SESSION, SESSION, SESSION, CONNECTION, JOINED, IN_SAVEPOINT)
+    owners = (SESSION, SESSION, SCOPED, SCOPED, CONNECTION, JOINED, IN_SAVEPOINT, ROUTED)
 
     def __init__(self, server, driver):
         self.server, self.driver, self.is_async = server, driver, "async" in driver
@@ -152,7 +168,7 @@ class AlchemyApplication:
         self._blocking_engine = getattr(self._engine, "sync_engine", self._engine)
         if server.kind == "sqlite":
             sqlalchemy.event.listen(self._engine, "connect", self._configure_sqlite)
-        self.owner = self._connection = self._note = None
+        self._kind = self._owner = self._connection = self._note = None
 
     @staticmethod
     def _configure_sqlite(connection, _):
@@ -161,19 +177,41 @@ class AlchemyApplication:
 
     @property
     def transaction_option(self):
-        return self.owner
+        return self._owner
+
+    @property
+    def owner(self):
+        return self._owner() if self._kind == SCOPED else self._owner
 
     async def start_request(self, owner):
-        session_class = sqlalchemy_asyncio.AsyncSession if self.is_async else orm.Session
-        self._connection = self._note = None
-        if owner == SESSION:
-            self.owner = session_class(self._engine)
-            return
-        self.owner = self._connection = await resolve(self._engine.connect())
-        if owner != CONNECTION:
+        self._kind, self._connection, self._note = owner, None, None
+        if owner not in (SESSION, SCOPED):
+            self._connection = await resolve(self._engine.connect())
+        if owner in ON_OUTER_CONNECTION:
             await resolve(self._connection.begin())
-            mode = "create_savepoint" if owner == IN_SAVEPOINT else "rollback_only"
-            self.owner = session_class(self._connection, join_transaction_mode=mode)
+        self._owner = self._connection if owner == CONNECTION else self._open_session()
+
+    def _open_session(self):
+        session_class = sqlalchemy_asyncio.AsyncSession if self.is_async else orm.Session
+        if self._kind == SESSION:
+            return session_class(self._engine)
+        if self._kind == SCOPED:
+            scoped = (
+                sqlalchemy_asyncio.async_scoped_session if self.is_async else orm.scoped_session
+            )
+            maker = sqlalchemy_asyncio.async_sessionmaker if self.is_async else orm.sessionmaker
+            return scoped(maker(self._engine), scopefunc=lambda: "request")
+        if self._kind == ROUTED and self.is_async:
+            info = {"connection": self._connection.sync_connection}
+            return session_class(sync_session_class=RoutedSession, info=info)
+        if self._kind == ROUTED:
+            return RoutedSession(info={"connection": self._connection})
+        mode = "create_savepoint" if self._kind == IN_SAVEPOINT else "rollback_only"
+        return session_class(self._connection, join_transaction_mode=mode)
+
+    async def _replace_session(self):
+        await resolve(self._owner.close())
+        self._owner = self._open_session()
 
     async def finish_request(self):
         """Leave the `with` statements of the session and of the connection."""
@@ -208,6 +246,10 @@ class AlchemyApplication:
             return self.owner.add(self._note)
         if action == "attribute":
             return self._note and self._call_blocking(lambda: self._note.name)
+        if action == "remove":
+            return self._owner.remove()
+        if action == "repeat":
+            return self._replace_session()
         if action.startswith("outer "):
             return getattr(self._connection, action.removeprefix("outer "))()
         if action in ("flush", "commit", "rollback", "close"):
@@ -274,7 +316,14 @@ class DjangoApplication:
         return self._database.begin()
 
     def act(self, action, run, name):
-        self._database.execute(self.server.write_statement(action, run, name))
+        if action == "callback":
+            self._connection.on_commit(lambda: self._catch_failed_statement(run))
+        else:
+            self._database.execute(self.server.write_statement(action, run, name))
+
+    def _catch_failed_statement(self, run):
+        with contextlib.suppress(django_db.Error), self._database.begin():
+            self.act("fail", run, "")
 
     async def serve_stranger(self):
         # Django stays in an atomic block if MySQL fails to turn autocommit on.

@@ -11,6 +11,9 @@ releases its savepoint, or leaves Holdfast's lock or function.
 | fail, add invalid | a statement that fails, and an object whose flush fails |
 | deferred | inserts a row that fails the commit |
 | commit, rollback, close | ends the transaction of the session, or of the connection without one |
+| remove | closes the current session of a scoped session, which then makes a new one |
+| callback | adds a commit callback of Django, which catches a failed statement around an `atomic` block of its own |
+| repeat | closes the session, and asks for the same keys in a new one on the same connection, as a test's next request does |
 | outer commit, outer rollback | ends the transaction of the connection below the session |
 """
 
@@ -22,7 +25,9 @@ from hypothesis import strategies as st
 
 SESSION, CONNECTION, DJANGO = "session", "connection", "django"
 JOINED, IN_SAVEPOINT = "session that joins a connection", "session in a savepoint of a connection"
-ON_OUTER_CONNECTION = (JOINED, IN_SAVEPOINT)
+ROUTED, SCOPED = "session whose get_bind gives a connection", "scoped session"
+ON_OUTER_CONNECTION = (JOINED, IN_SAVEPOINT, ROUTED)
+"""The owners that the usual rollback fixtures of test suites make."""
 
 LOCKS = ("lock", "second lock")
 CALLS = ("once", "unstorable once", "payment", "processing payment")
@@ -88,7 +93,8 @@ def list_steps(step):
 
 
 def _list_actions(owner):
-    return ["read", "call", "write", "hidden write"] + ["add", "flush"] * ("session" in owner)
+    actions = ["read", "call", "write", "hidden write"] + ["add", "flush"] * ("session" in owner)
+    return actions + ["callback"] * 2 * (owner == DJANGO)
 
 
 def _list_caught_errors(owner):
@@ -103,6 +109,7 @@ def _draw_filler(random, owner, *, may_end):
     choices += [block("savepoint", "write"), block("try", "read")]
     if may_end:
         choices += ["commit", "rollback"] + ["close", "attribute"] * ("session" in owner)
+        choices += ["remove"] * (owner == SCOPED)
     return random.choices(choices, k=random.choice([0, 0, 1, 2]))
 
 
@@ -112,8 +119,11 @@ def _draw_guard(random, owner, kinds, *, may_end, inner=()):
     may_end = may_end and "savepoint" not in wrappers
     ends = [(), (), ("read",), ("call",), *((each,) for each in _list_caught_errors(owner))]
     ends += [("commit",), ("commit", "attribute"), (block("try", "commit"),)] * may_end
+    ends += [("commit", "read")] * 3 * (may_end and owner in ON_OUTER_CONNECTION)
     write = random.choice([each for each in _list_actions(owner) if each in WRITES])
     before = _draw_filler(random, owner, may_end=may_end)
+    if may_end and owner == SCOPED:
+        before += random.choice([[], ["remove"], ["remove"]])
     guard = block(random.choice(kinds), *inner, *before, write, *random.choice(ends))
     for each in wrappers:
         guard = block(each, guard)
@@ -145,7 +155,7 @@ def _draw_program(random, owners):
     handler = () if owner == DJANGO else random.choice(handlers)
     if owner in ON_OUTER_CONNECTION:
         ending = random.choice(["outer commit", "outer commit", "outer rollback"])
-        steps, handler = [*steps, "close", ending], (*handler, "close", ending)
+        steps, handler = [*steps, "repeat", ending], (*handler, "close", ending)
     return Program(owner, tuple(steps), handler, is_slow=random.choice([False, True]))
 
 
@@ -159,7 +169,15 @@ def _draw_case(random, owners, kinds):
     handler_begins = len(names) - len(program.handler) - 3
     steps = [*range(first, handler_begins - 1), len(names) - 1]
     # Most of Holdfast's own work is at the end of a guarded part or of a transaction.
-    ends = ("commit", "rollback", "close", "end of begin", *(f"end of {each}" for each in GUARDS))
+    ends = (
+        "commit",
+        "rollback",
+        "close",
+        "remove",
+        "repeat",
+        "end of begin",
+        *(f"end of {each}" for each in GUARDS),
+    )
     steps += [each for each in steps if names[each].endswith(ends)] * 2
     counts = [0] if kind in ("raise", "interrupt") else [0, 0, 1, 1, 2, 3]
     return program, Disturbance(kind, random.choice(steps), random.choice(counts))

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
+import logging
 import types
 from typing import NamedTuple
 
@@ -26,6 +28,9 @@ QUERY = -1
 CONNECTION_QUERY = -2
 """The same for a query that bypasses the session, as those of Holdfast do. It neither flushes nor shows the session its error."""
 
+_HARMLESS = ("read", "attribute", "flush", "commit", "close", "repeat")
+"""The actions after which a session that had nothing to commit certainly still has nothing."""
+
 _numbers = itertools.count()
 
 
@@ -39,6 +44,15 @@ class Outcome(NamedTuple):
     rows: frozenset[str]
     errors: tuple[str, ...]
     pool_fault: str | None
+
+
+class _Warnings(logging.Handler):
+    def __init__(self):
+        super().__init__(logging.WARNING)
+        self.messages = []
+
+    def emit(self, record):
+        self.messages.append(record.getMessage())
 
 
 class Run:
@@ -56,6 +70,14 @@ class Run:
         self._written = {}  # for each key, the rows that were written under it
         self._claimed = {}  # for each key of a call, the last row that its own steps write
         self._exposed = {}  # for each row, the step at which its key was free before it was committed
+        self._repeats = {}  # for each key, a function that asks for it again
+        self._has_session_written = False
+        self._uncommitted = set()  # the keys of results whose rows the session has yet to commit
+        self._committed = set()
+        self._doomed = (
+            set()
+        )  # the keys of results that were returned when the session awaited its rollback
+        self._warnings = _Warnings()
         self._awaits_left = None
         self._is_observing = False
         self.cancelled_at = None
@@ -85,6 +107,8 @@ class Run:
         return self
 
     async def _connect(self, stack):
+        logging.getLogger("holdfast").addHandler(self._warnings)
+        stack.callback(logging.getLogger("holdfast").removeHandler, self._warnings)
         if self._application.is_async:
             self._cluster = await stack.enter_async_context(Cluster())
             self._client = self._cluster.connect(ttl=TTL_SECONDS)
@@ -159,7 +183,29 @@ class Run:
         if action in WRITES and not self._application.awaits_rollback():
             for key in self._running_keys:
                 self._written[key].add(row)
+        self._has_session_written |= action not in _HARMLESS
         await resolve(self._application.act(action, self._number, row))
+        if action == "commit":
+            self._committed |= self._uncommitted
+            self._has_session_written = False
+        if action in ("commit", "rollback", "close", "remove"):
+            self._uncommitted.clear()
+        is_undisturbed = self._disturbance is None or self._disturbance.step > position
+        if action == "repeat" and is_undisturbed:
+            await self._repeat_requests()
+
+    async def _repeat_requests(self):
+        """Ask for the program's locks again, and for the results whose rows the session has committed."""
+        for key, repeat in self._repeats.items():
+            if (key in LOCKS and not self._errors) or self._has_committed_result(key):
+                try:
+                    await repeat()
+                except holdfast.HoldfastError as error:
+                    self.violations.append(f"repeat: {key!r} has raised {error!r}")
+
+    async def _lock_again(self, key):
+        lock = self._client.lock(key, wait=0, transaction=self._application.transaction_option)
+        await self._enter(lock, resolve, None)
 
     async def _run_block(self, block, position):
         if block.kind == "try":
@@ -168,6 +214,7 @@ class Run:
             await self._call(block, position)
         elif block.kind in LOCKS and self._is_guarded:
             lock = self._client.lock(block.kind, transaction=self._application.transaction_option)
+            self._repeats[block.kind] = functools.partial(self._lock_again, block.kind)
             await self._enter(lock, self._run_guarded_steps, block, position, block.kind)
         elif block.kind in LOCKS:
             await self._run_steps(block, position)
@@ -212,18 +259,24 @@ class Run:
 
             return run if self._application.is_async else run_blocking
 
-        options = {"transaction": self._application.transaction_option}
-        if "once" in block.kind:
-            result = object() if block.kind == "unstorable once" else "result"
-            await resolve(self._client.once(key, **options)(define(result))())
-            return
-        is_paid = block.kind == "payment"
-        body = define(
-            holdfast.Paid("id") if is_paid else holdfast.Processing(), runs_steps=not is_paid
-        )
-        book = define(None, runs_steps=is_paid)
-        declare = self._client.payment(key, find=None, book=book, resend_for=0, **options)
-        await resolve(declare(body)())
+        async def call():
+            options = {"transaction": self._application.transaction_option}
+            if "once" in block.kind:
+                result = object() if block.kind == "unstorable once" else "result"
+                await resolve(self._client.once(key, **options)(define(result))())
+                return
+            is_paid = block.kind == "payment"
+            outcome = holdfast.Paid("id") if is_paid else holdfast.Processing()
+            book = define(None, runs_steps=is_paid)
+            declare = self._client.payment(key, find=None, book=book, resend_for=0, **options)
+            await resolve(declare(define(outcome, runs_steps=not is_paid))())
+
+        await call()
+        if block.kind in ("once", "payment"):
+            self._repeats[key] = call
+            (self._uncommitted if self._has_session_written else self._committed).add(key)
+            if self._application.awaits_rollback():
+                self._doomed.add(key)
 
     # -- the disturbance
 
@@ -317,14 +370,23 @@ class Run:
                 self.violations.append(f"done: {key!r} is done without {row}")
             if state is None and key in self._written:
                 self.violations.append(f"done: {key!r} is neither done nor in doubt")
+            warnings = sum(f"{key!r} stays in doubt" in each for each in self._warnings.messages)
+            if warnings > (state != "done") or warnings < (key in self._doomed):
+                self.violations.append(f"done: {key!r} is {state}, with {warnings} warnings")
             if state != "done" and row in rows and self._must_be_done(key):
                 self.violations.append(f"done: {key!r} is {state}, although nothing has failed")
 
+    def _has_committed_result(self, key):
+        """Return whether a session has committed the rows of a result, and nothing has gone wrong so far."""
+        return key in self._committed and not self._errors and "rollback" not in self._names
+
     def _must_be_done(self, key):
         """Return whether nothing can have kept the result of a call with committed rows from being stored."""
+        if self._has_committed_result(key) and "outer rollback" not in self._names:
+            return True
         has_result = key.startswith(("once", "payment"))
         has_given_up = any(each in self._names for each in ("rollback", "outer rollback"))
-        closes = self._names.count("close")
+        closes = sum(map(self._names.count, ("close", "remove", "repeat")))
         if self._program.owner in ON_OUTER_CONNECTION:
             has_given_up |= self._program.steps[-3] != "commit"
             closes -= 2  # every such program has these

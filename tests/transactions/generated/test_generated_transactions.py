@@ -4,6 +4,7 @@
 * **Exclusion:** a key is never free while rows that were written under it can still commit.
 * **Release:** the keys are free a second after the guarded parts and the transaction have ended.
 * **Done** implies that the rows are committed. A call that has run is otherwise in doubt or pending, and not without a reason.
+  If its session could store nothing more, one warning says so. A later request in the same transaction gets its keys.
 
 These are the exceptions. "What watching guarantees" in docs/reference/frameworks.md has the same list.
 
