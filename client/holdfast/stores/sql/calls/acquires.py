@@ -2,7 +2,8 @@
 
 How there is one holder at a time (on a server; on SQLite every transaction locks the whole file):
 * An acquire first locks the rows of its keys, in the order of the keys, and creates missing ones. The unique key decides which of
-  two transactions is first. The second one then reads, in new statements, what the first has committed.
+  two transactions is first. The second one then reads, in new statements, what the first has committed. On MariaDB
+  it may not see that yet, and is then repeated (`key_rows.require_locked_rows`).
 * A hold whose session is past its deadline may be taken over only after that session was ENDED in the same transaction.
   Otherwise:
 
@@ -154,9 +155,8 @@ def acquire(
     if request.settled - known.settled >= outcomes.DELETION_BATCH_SIZE:
         outcomes.delete_acknowledged_requests(connection, request, known.settled)
     number = known.number if known.state == "waiting" else None
-    keys = attempts.read_locked_keys(
-        connection, {each.key: each for each in reads.locked}, reads.records
-    )
+    rows = key_rows.require_locked_rows(reads.locked, request.keys)
+    keys = attempts.read_locked_keys(connection, rows, reads.records)
     refusal = once_rows.acquire_refusal_from_record(
         request, keys.records, is_waiting=number is not None
     )

@@ -3,7 +3,8 @@
 Invariants:
 * An import locks the rows of its keys as an acquire does, so it sees every attempt that was granted before it.
 * The number of round trips does not depend on the number of new records.
-* Every imported record has a token of its own, and no row in `holdfast_locks` unless its key had one.
+* Every imported record has a token of its own, and no row in `holdfast_locks` unless its key had one. On MySQL and MariaDB
+  the row stays until the sweep, because only by that row can an acquire tell that it does not see the import's commit yet.
 """
 
 from __future__ import annotations
@@ -123,6 +124,7 @@ def _import_batch(connection: Connection, operation: ImportRecords) -> list[Impo
         dialect.write_many_records(
             connection, [{**_BLANK, "key": each.key, **encode_closure(each)} for each in closures]
         )
-    if unused := [key for key, row in rows.items() if row.ended == NEVER_HELD]:
+    unused = [key for key, row in rows.items() if row.ended == NEVER_HELD]
+    if unused and not dialect.may_show_commits_late:
         dialect.delete_rows(connection, locks.c.key, unused)
     return decisions

@@ -80,6 +80,8 @@ class Dialect(ABC):
     """The statement that deletes the record of the locked key `a_key`."""
     has_token_rows: ClassVar[bool] = False
     """Whether drawing a token leaves rows for `delete_token_rows`."""
+    may_show_commits_late: ClassVar[bool] = False
+    """Whether a new row can be locked before queries see the commit that has inserted it (`key_rows.require_locked_rows`)."""
     row_writer: ClassVar[sa.ColumnElement[Any]] = sa.null()
     """The SQL expression for the transaction that wrote a row, if the database tells."""
     required_tables: ClassVar[frozenset[str]] = frozenset(metadata.tables)

@@ -4,6 +4,8 @@ Invariants:
 * Tokens are AUTO_INCREMENT values of `holdfast_tokens`, so grants of different keys do not wait for each other. Each draw first
   inserts the clock's value, which lifts the counter. So tokens rise whatever has happened to the tables.
 * No statement that locks or changes rows has a subquery, because InnoDB may lock the subquery's rows too.
+* A transaction never deletes a key's row that it has inserted. MariaDB unlocks such a row before queries see the commit, and the
+  next transaction can tell that only by the row that it has locked but cannot read (`key_rows.require_locked_rows`).
 * No acquire locks its session's row, which would block the renewal. That is safe: the sweep deletes only long-ended sessions.
 * Every grant compares the sentinel row of `holdfast_records` (`tables.py`). Its FLOAT, which a dump rounds, shows restored
   rows. Its time of the last loss shows that a running restore has put back an older marker.
@@ -91,6 +93,7 @@ class MysqlDialect(Dialect):
     """The particulars of MySQL and MariaDB."""
 
     has_token_rows = True
+    may_show_commits_late = True
     required_tables = frozenset(each.name for each in tables.TABLES)
     loss_of_new_store = Loss(
         "missing_tables", "the store is new, or all its tables were dropped", True, 0

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import update
 
-from holdfast.stores.base import Refusal, session_gone_refusal
+from holdfast.stores.base import Refusal, overloaded_refusal, session_gone_refusal
 from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows.details import HoldDetails, describe_holder, encode_details
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Row
 
     from holdfast.protocol.views import HolderView
+    from holdfast.stores.sql.connections.pipeline import Rows
     from holdfast.table.outcomes import Ended
 
 CHANGED_KEYS: Final = "holdfast_changed_keys"
@@ -60,9 +61,27 @@ def require_live_session(session: Row[Any] | None) -> Row[Any]:
     return session
 
 
+def require_locked_rows(rows: Rows, keys: Iterable[str]) -> dict[str, Row[Any]]:
+    """Return by key the `rows` that were read after the rows of `keys` were created or locked. Raise `Refusal` if one is missing.
+
+    A missing row is not a free key. MariaDB unlocks a row that a transaction has inserted just before it shows that commit:
+
+        time 0  the first acquire of a key inserts its row, grants it, and commits; the server's thread is paused in between
+        time 1  a second acquire finds the row and locks it, but its queries see nothing of the first one
+        time 2  if it went on, it would grant the key too
+
+    A commit becomes visible as a whole. So once the row is there, later queries also see the key's record, waiters and group.
+    """
+    found = {each.key: each for each in rows}
+    for key in keys:
+        if key not in found:
+            raise overloaded_refusal(f"another transaction on {key!r} is still committing; retry")
+    return found
+
+
 def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     """Create the missing rows of the keys, and lock all of them until the transaction ends."""
-    return {each.key: each for each in get_dialect(connection).send_row_locks(connection, keys)}
+    return require_locked_rows(get_dialect(connection).send_row_locks(connection, keys), keys)
 
 
 def lock_held_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
@@ -72,8 +91,8 @@ def lock_held_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row
 
 def lock_many_rows(connection: Connection, keys: Iterable[str]) -> dict[str, Row[Any]]:
     """Do what `create_and_lock_rows` does, for more keys than one acquire can have."""
-    rows = get_dialect(connection).lock_many_rows(connection, sorted(set(keys)))
-    return {each.key: each for each in rows}
+    ordered = sorted(set(keys))
+    return require_locked_rows(get_dialect(connection).lock_many_rows(connection, ordered), ordered)
 
 
 def read_holds_and_expire_sessions(
