@@ -6,10 +6,11 @@ import socket
 from abc import ABC, abstractmethod
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, NoReturn
 
 from sqlalchemy import URL, event, func, insert, select, text, tuple_
 from sqlalchemy.engine import make_url
+from sqlalchemy.exc import OperationalError
 
 from holdfast.fencing.sql import insert_into
 from holdfast.stores.address import (
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
 
 POOL_SIZE: Final = 4
 """Size of the connection pool; SQLite has a single writer, and a worker needs one or two connections to a server."""
+
+_MYSQL_DEADLOCK: Final = 1213
 
 
 class Timeouts(NamedTuple):
@@ -100,6 +103,11 @@ class Backend(ABC):
         """Insert `row` unless it conflicts with a unique key, and return whether it was inserted."""
         statement = insert_into(connection, table).values(row).on_conflict_do_nothing()
         return connection.execute(statement.returning(*table.primary_key)).first() is not None
+
+    @staticmethod
+    def raise_for_hidden_row(connection: Connection) -> NoReturn:
+        """Fail the transaction, because a query lacks a row that an insert has just met. The ledger never deletes a row."""
+        raise AssertionError("an insert conflicted with a row that is not there")
 
 
 class SqliteBackend(Backend):
@@ -262,11 +270,30 @@ class MysqlBackend(Backend):
         """Lock the payment's row in `payment_locks`. The server's named locks would outlast the transaction."""
         statement = insert_into(connection, payment_locks).values(payment=payment)
         connection.execute(statement.on_duplicate_key_update(payment=payment_locks.c.payment))
+        locked = select(payment_locks).where(payment_locks.c.payment == payment)
+        if connection.execute(locked).first() is None:
+            MysqlBackend.raise_for_hidden_row(connection)
 
     @staticmethod
     def insert_if_absent(connection: Connection, table: Table, row: Mapping[str, str]) -> bool:
         """Insert `row` with IGNORE. An upsert would need the UPDATE privilege, and make all bookings queue for `revenue`."""
         return connection.execute(insert(table).values(row).prefix_with("IGNORE")).rowcount == 1
+
+    @staticmethod
+    def raise_for_hidden_row(connection: Connection) -> NoReturn:
+        """Raise the error of a deadlock, after which the transaction is repeated.
+
+        MariaDB unlocks a row that a transaction has inserted just before it shows that commit:
+
+            time 0  the first booking of a payment inserts its row in `payment_locks`, and commits
+            time 1  a second booking locks that row, but its queries see neither the row nor the first booking
+            time 2  if it went on, it would apply the rules to a payment without bookings
+        """
+        driver = connection.dialect.loaded_dbapi
+        cause = driver.OperationalError(
+            _MYSQL_DEADLOCK, "another booking is still committing; retry"
+        )
+        raise OperationalError(None, None, cause)
 
 
 BACKENDS: Final[Mapping[str, type[Backend]]] = {

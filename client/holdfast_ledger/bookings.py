@@ -281,9 +281,11 @@ def _insert_reference(connection: Connection, row: Payment) -> None:
     if row.reference is None:
         return
     values = _identify(row) | {"reference": row.reference}
-    if not BACKENDS[connection.dialect.name].insert_if_absent(connection, references, values):
+    backend = BACKENDS[connection.dialect.name]
+    if not backend.insert_if_absent(connection, references, values):
         owner = _read_by_reference(connection, row.action, row.reference)
-        assert owner is not None, "a reference conflicted with a row that is not there"  # noqa: S101 - rows are never deleted
+        if owner is None:
+            backend.raise_for_hidden_row(connection)
         raise Duplicate(owner, list_differences(owner, row))
 
 
