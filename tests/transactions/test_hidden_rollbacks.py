@@ -9,6 +9,7 @@ from contextlib import nullcontext, suppress
 import pytest
 import sqlalchemy
 from django import db
+from django.db import transaction
 from psycopg import sql
 from sqlalchemy.orm import Session
 
@@ -249,3 +250,37 @@ def test_abandoned_connection_with_a_waiting_result_is_collected(postgres_shop):
     gc.collect()
     assert reference() is None
     block_until(lambda: postgres_shop.totals() == (1, 0, "in_doubt"))
+
+
+@only_django
+def test_call_in_a_block_that_must_roll_back_warns_once(shop, caplog):
+    with shop.database.begin():
+        transaction.set_rollback(True, shop.database.alias)
+        shop.hf.once("alert")(lambda: "sent")()
+    (warning,) = warnings_in(caplog)
+    assert "'alert' stays in doubt, because its atomic() block could only roll back" in warning
+
+
+@both
+def test_call_in_an_aborted_transaction_warns_although_the_caller_rolls_back(postgres_shop, caplog):
+    shop = postgres_shop
+    with rolled_back(shop.database.begin()):
+        catch_error(shop, "SELECT 1 / 0")
+        shop.hf.once("alert", **shop.database.options)(lambda: "sent")()
+    (warning,) = warnings_in(caplog)
+    assert "'alert' stays in doubt, because a statement failed in its transaction" in warning
+
+
+@only_django
+def test_failure_in_a_commit_callback_counts_only_for_a_call_in_that_callback(postgres_shop):
+    shop, collect = postgres_shop, postgres_shop.define()
+
+    def collect_another():
+        with shop.database.begin():
+            collect("other")
+            catch_error(shop)
+
+    with shop.database.begin():
+        transaction.on_commit(collect_another, shop.database.alias)
+        collect("o")
+    assert (shop.state("o"), shop.state("other")) == ("done", "in_doubt")

@@ -658,7 +658,7 @@ def test_locked_takes_the_session_from_an_argument(shop):
 
 @only_alchemy
 @pytest.mark.parametrize(("method", "after_block"), [("close", "held"), ("remove", "released")])
-def test_lock_follows_only_the_session_that_a_scoped_session_had_at_the_acquire(
+def test_session_that_has_replaced_a_removed_one_keeps_no_lock_for_a_read(
     shop, method, after_block
 ):
     scoped = scoped_session(sessionmaker(shop.database.engine))
