@@ -14,8 +14,9 @@ watcher therefore follows two rules.
        time 2  an unrelated request commits the abandoned rows
 
    A blocking `Connection` has no later event, so its `rollback` event does wait for the release. If that wait is interrupted,
-   the connection is discarded. A query at any other point must leave a lost connection for the application to find, or else
-   raise its error; it never hides that it has ended the transaction.
+   the connection is discarded. The same holds when either event waits for a query that another task of the session has sent for
+   Holdfast. A query at any other point must leave a lost connection for the application to find, or else raise its error; it never
+   hides that it has ended the transaction.
 
 2. The end of a transaction is read from its state. Events only make the release prompt, because one that is due may never come,
    as when the ROLLBACK of a closing session fails. So each `observe` returns a poll, which depends on no such event.

@@ -183,9 +183,8 @@ def finish_question(connection: Connection) -> None:
             await_in_greenlet(watch.answered.wait())
         is_forgotten, watch.is_forgotten = watch.is_forgotten, False
         if is_forgotten and find_driver_connection(connection) is not None:
-            connection.exec_driver_sql(
-                _TEST_QUERY
-            ).close()  # fails as COMMIT or ROLLBACK would have
+            # This fails as COMMIT or ROLLBACK would have.
+            connection.exec_driver_sql(_TEST_QUERY).close()
     except BaseException as error:
         _discard_connection(connection, error)
         raise
