@@ -13,7 +13,7 @@ from django.db import transaction
 from psycopg import sql
 from sqlalchemy.orm import Session
 
-from holdfast.transactions.sqlalchemy import sessions
+from holdfast.transactions.sqlalchemy import tracking
 from kit.waiting import block_until
 
 from .test_transactions import (
@@ -167,8 +167,8 @@ def test_caught_error_in_a_transaction_older_than_the_tracking_leaves_the_doubt(
     collect = postgres_shop.define()
     with postgres_shop.database.begin():
         postgres_shop.database.execute("SELECT 1")
-        sessions._connections.clear()
-        sessions._tracked.clear()
+        tracking._connections.clear()
+        tracking._tracked.clear()
         collect("o")
         catch_error(postgres_shop)
     assert_retry_books(postgres_shop, collect)

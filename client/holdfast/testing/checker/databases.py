@@ -64,13 +64,11 @@ class Databases:
     def end_transactions(self, *, commits: bool) -> Iterator[object]:
         """Commit or roll back the transactions begun since the last call. Yield the results, which may have to be awaited."""
         if orm := load_frameworks().sqlalchemy:
-            from holdfast.transactions.sqlalchemy.sessions import (
-                end_transactions,
-                list_own_sessions,
-            )
+            from holdfast.transactions.sqlalchemy.tracking import list_own_sessions
 
             orm.start_watching()  # also for a handler with `transaction=False`
-            yield from (end_transactions([each], commits=commits) for each in list_own_sessions())
+            for each in list_own_sessions():
+                yield orm.end_transactions([each], commits=commits)
         while self._connections:
             connection = self._connections.pop()
             with contextlib.suppress(connection.Error):  # its owner has closed it

@@ -1,0 +1,201 @@
+"""Records the transactions, connections and commits of all SQLAlchemy sessions, because these may begin before a Holdfast call.
+
+The listeners of this module run in every transaction of the process, so they make as few calls as they can.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
+
+from sqlalchemy import Connection, event
+from sqlalchemy.orm import Session
+
+from holdfast.locking.snapshots import find_caller
+from holdfast.transactions.sqlalchemy.connections import (
+    committed,
+    note_error,
+)
+from holdfast.transactions.sqlalchemy.listeners import (
+    SharedListeners,
+    listen_at_one_of,
+    mutex,
+)
+from holdfast.transactions.sqlalchemy.statements import (
+    find_watch,
+    watch_statements,
+)
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import SessionTransaction
+
+
+T = TypeVar("T")
+
+_References: TypeAlias = set[weakref.ref[T]]
+"""A set whose references remove themselves. Every session of the process adds to these sets, and a `WeakSet` is slower."""
+
+
+class ConnectionListener(Protocol):
+    """The watcher of one session's commits."""
+
+    def watch_connection(self, connection: Connection) -> None:
+        """Handle a connection that the session has just begun to use."""
+
+
+_FIRST_SESSION: Final = 1
+"""The `hash_key` of the first session of a process."""
+
+_connections: Final[weakref.WeakKeyDictionary[Session, _References[Connection]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The connections that each session has used since `start_watching`. A session does not list them."""
+
+_commits: Final[weakref.WeakKeyDictionary[Session, _References[ConnectionListener]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The watchers of each session's commits. There are several only if the application has cleared the session's `info`."""
+
+_tracked: Final[_References[SessionTransaction]] = set()
+"""The outermost transactions that have begun since `start_watching`, whose connections are therefore all known."""
+
+_begun: Final[ContextVar[tuple[object, _References[SessionTransaction]]]] = ContextVar(
+    "holdfast_begun_transactions"
+)
+"""A task or thread, and the outermost transactions that it has begun in this context. A pool's thread serves many contexts."""
+
+_session_listeners: Final = SharedListeners(Session)
+
+_first_watched_session: float = math.inf
+"""The `hash_key` from which on sessions are younger than the listeners. SQLAlchemy numbers its sessions in order."""
+
+
+def start_watching() -> None:
+    """Start recording the connections and writes of all SQLAlchemy sessions, as a transaction may begin before a `once` call."""
+    global _first_watched_session  # noqa: PLW0603 - the listeners belong to the process
+    if _first_watched_session < math.inf:
+        return
+    with mutex.get():
+        if _first_watched_session == math.inf:
+            _add_listeners()
+            next_session = Session().hash_key
+            if next_session > _FIRST_SESSION:
+                _session_listeners.extend_to_existing()
+            # This one reaches an older session only at its next use, because that session may be running a listener of its own.
+            _session_listeners.add("after_commit", _note_commit)
+            _first_watched_session = next_session
+
+
+def _add_listeners() -> None:
+    """Listen to all engines and sessions. Transactions come last, because everything in a tracked transaction must be seen."""
+    watch_statements(note_error)
+    _session_listeners.add("after_begin", _note_connection)
+    if _session_listeners.is_postponed("after_begin"):
+        # No other event announces every session before its first connection, so this one cannot be postponed too.
+        event.listen(Session, "after_transaction_create", _note_transaction)
+        return
+    _session_listeners.add("after_transaction_create", _note_transaction)
+    if _session_listeners.is_postponed("after_transaction_create"):
+        listen_at_one_of(_note_use, (Session, "before_attach"), (Session, "after_attach"))
+
+
+def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None:
+        _session_listeners.extend_to(session)
+        _add_reference(_tracked, transaction)
+        _add_reference(_find_own_transactions(), transaction)
+
+
+def _note_use(session: Session, *_: object) -> None:
+    """Make up for a postponed `_note_transaction` when a session gets a connection or an object."""
+    _session_listeners.extend_to(session)
+    transaction = session.get_transaction()
+    if transaction is None or weakref.ref(transaction) in _tracked:
+        return
+    _add_reference(_find_own_transactions(), transaction)
+    if session.hash_key >= _first_watched_session:  # an older one may have unseen connections
+        _add_reference(_tracked, transaction)
+
+
+def _add_reference(references: _References[T], item: T) -> None:
+    references.add(weakref.ref(item, references.discard))
+
+
+def _list_alive(references: _References[T]) -> list[T]:
+    return [found for each in references.copy() if (found := each()) is not None]
+
+
+def _find_own_transactions() -> _References[SessionTransaction]:
+    caller = weakref.ref(find_caller())
+    if (found := _begun.get(None)) is None or found[0] != caller:
+        _begun.set(found := (caller, set()))
+    return found[1]
+
+
+def list_own_sessions() -> list[Session]:
+    """Return the SQLAlchemy sessions with an open transaction that this task or thread began while tracking was enabled."""
+    begun = _list_alive(_find_own_transactions())
+    return [each.session for each in begun if each.session.get_transaction() is each]
+
+
+def include_session(session: Session) -> None:
+    """Give the postponed listeners to a session that the program has named, whose transaction may be older than they are."""
+    _session_listeners.extend_to(session)
+
+
+def is_tracked(transaction: SessionTransaction | None) -> bool:
+    """Return whether an outermost transaction has begun since `start_watching`, so that all its connections are known."""
+    return transaction is not None and weakref.ref(transaction) in _tracked
+
+
+def report_connections(session: Session, listener: ConnectionListener) -> None:
+    """Tell `listener` of each connection that the session begins to use, for as long as something else keeps `listener` alive."""
+    _add_reference(_commits.setdefault(session, set()), listener)
+
+
+def _note_connection(
+    session: Session, transaction: SessionTransaction, connection: Connection
+) -> None:
+    if _session_listeners.is_postponed("after_transaction_create"):
+        _note_use(session)
+    _add_reference(_connections.setdefault(session, set()), connection)
+    watch = find_watch(connection, may_have_written=connection in list_binds(session))
+    if not transaction.nested:
+        watch.joined_by = id(transaction), watch.last_activity
+    if commits := _commits.get(session):
+        for each in _list_alive(commits):
+            each.watch_connection(connection)
+
+
+def _note_commit(session: Session) -> None:
+    """Record that a session has committed its transaction, or released a savepoint.
+
+    This listens to every session, because a listener that is added for a key taken in `after_commit` would miss that commit.
+    It runs in unrelated transactions too, so it saves the call of `_add_reference`.
+    """
+    if (transaction := session.get_nested_transaction() or session.get_transaction()) is not None:
+        committed.add(weakref.ref(transaction, committed.discard))
+
+
+def list_binds(session: Session) -> list[Any]:
+    """Return the engines and connections to which a session is bound. `Session.binds` is public from SQLAlchemy 2.1 on."""
+    return [*filter(None, (session.bind, *getattr(session, "binds", {}).values()))]
+
+
+def list_open_connections(session: Session) -> list[Connection]:
+    """Return the connections that the session has used or is bound to, and that are in a transaction."""
+    known = {*_list_alive(_connections.get(session, set())), *list_binds(session)}
+    return [each for each in known if isinstance(each, Connection) and each.in_transaction()]
+
+
+def list_ended_connections(session: Session) -> list[Connection]:
+    """Return the connections that the session has taken and still keeps, although their transactions have ended."""
+    own = {*_list_alive(_connections.get(session, set()))} - {*list_binds(session)}
+    return [each for each in own if not (each.closed or each.in_transaction())]
+
+
+def list_transactions(session: Session) -> list[Any]:
+    """Return the open transactions of the session's connections."""
+    return [each.get_transaction() for each in list_open_connections(session)]
