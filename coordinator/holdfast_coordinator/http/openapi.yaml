@@ -15,6 +15,9 @@ info:
     authenticated calls. A client may go there to save that hop, but only if the URL is one of its own endpoints, and never from HTTPS to HTTP.
     The hint may be out of date. The leader, a node that knows none, and older nodes send no such header.
 
+    **A full node.** At its connection limit, a node answers only probes, metrics and the reads of `holdfast doctor`, and adds the header
+    `Holdfast-Full`, which names the limit. Prefer another node.
+
     **Tokens.** Each grant has a greater token than every earlier grant of any key. Send the grant's `fence` with every write, and let
     the protected resource reject writes with a lower fence than it has seen.
 
