@@ -1,6 +1,7 @@
 """Aliases that keep the import paths of earlier releases working, such as `holdfast.sync`.
 
-A module is listed if it defined a public name and has moved. Both paths give the same module object.
+A module is listed if it defined a public name, or a class in the pickle of a handler, and has moved.
+Both paths give the same module object.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ MOVED: Final = {
     "holdfast.decorator": "holdfast.locking.decorator",
     "holdfast.explanation": "holdfast.results.explanation",
     "holdfast.held": "holdfast",
+    "holdfast.once.transaction_locks": "holdfast.transactions.locks",
+    "holdfast.once.transactions": "holdfast.transactions.frameworks",
     "holdfast.records": "holdfast.results.records",
     "holdfast.reports": "holdfast.results.reports",
     "holdfast.sync": "holdfast.blocking",

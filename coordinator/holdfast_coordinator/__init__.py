@@ -2,7 +2,7 @@
 
 Begin with `server.py`, which wires a node together.
 
-The server is built on the lower layers of the client's package `holdfast`: `table`, `protocol`, `wire`, `runtime` and `reading`. A
+The server is built on the lower layers of the client's package `holdfast`: `table`, `protocol`, `wire`, `runtime` and `text`. A
 node also imports parts of `health`, `results`, `once` and `payments`, so a change there can affect it. The server's commands also
 use `cli`, `connection` and the public client. The client never imports the server.
 """

@@ -192,6 +192,11 @@ def test_sqlite_file_is_a_test_database_only_by_its_setting(
             assert send_receipt(hf) == "sent"
 
 
+def test_mirror_of_an_alias_that_this_deployment_lacks_stops_no_call(hf, monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "TEST", {"MIRROR": "primary"})
+    assert send_receipt(hf) == "sent"
+
+
 def instrument(monkeypatch, calls, *, keeps_names):
     """Wrap the methods of Django's connections, as monitoring does."""
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Puts uWSGI for the Python of .venv into .venv/lib/uwsgi, for tests/contrib/test_uwsgi.py. For Debian's Python it unpacks Debian's
+# Puts uWSGI for the Python of .venv into .venv/lib/uwsgi, for the tests in tests/contrib. For Debian's Python it unpacks Debian's
 # build, with the libraries that this system lacks. For any other Python it compiles uWSGI, which needs a C compiler.
 set -eu
 venv=$(cd "$(dirname "$0")/../.." && pwd)/${VENV:-.venv}

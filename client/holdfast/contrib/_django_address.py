@@ -82,7 +82,7 @@ def is_test_database(connection: Any) -> bool:
     """Return whether a Django connection has the name of its test database, or of that of the alias which it mirrors."""
     test = connection.settings_dict.get("TEST", {})
     if mirrored := test.get("MIRROR"):
-        test = connections[mirrored].settings_dict["TEST"]
+        test = connections.settings.get(mirrored, {}).get("TEST", {})
     chosen_name = _to_text(test.get("NAME"))
     if connection.vendor == "sqlite":  # without a chosen name, it is in memory and has no store
         extension = Path(chosen_name).suffix

@@ -37,7 +37,8 @@ _DJANGO_TEST: Final = "django.test."
 _PYTEST_DJANGO: Final = "pytest_django."
 _REMEDY: Final = (
     'Set HOLDFAST_ADDRESS="memory://name-of-the-test" in the test, with override_settings or the fixture `settings`. On '
-    "PostgreSQL and MySQL, you can instead give it a test database, with TestCase or the fixture `db`"
+    "PostgreSQL and MySQL, you can instead give it a test database, with TestCase or the fixture `db`. If the database "
+    'is one for tests, set TEST["NAME"] to its name'
 )
 
 
