@@ -17,9 +17,10 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import holdfast
 from holdfast.contrib.celery import LockedTask, OnceTask, client_of
+from kit.mysql import to_sqlalchemy_url
 from kit.waiting import block_until
 
-from .test_transaction_locks import describe
+from .generated.databases import RoutedSession
 from .test_transactions import describe_state
 
 CREATE = text("CREATE TABLE notes (id int)")
@@ -155,22 +156,34 @@ def test_reconcile_commits_the_session_that_has_replaced_the_first(hf, scoped):
     assert (report.outcome, read_state(hf), scoped.scalar(COUNT)) == ("settled", "done", 1)
 
 
-def test_lock_can_be_nested_after_the_removal_of_its_session(hf, scoped):
-    with hf.lock("k", transaction=scoped):
+def test_session_of_an_inner_application_context_does_not_share_the_lock(hf, flask_app, db):
+    with flask_app.app_context(), hf.lock("k", transaction=db.session):
+        db.session.execute(INSERT)
+        with flask_app.app_context(), pytest.raises(holdfast.NotAcquired):
+            hf.lock("k", wait=0, transaction=db.session).acquire()
+
+
+def test_result_waits_for_the_new_session_that_a_function_gives(hf, scoped):
+    @hf.once("k", transaction=scoped.registry.__call__)
+    def write() -> None:
         scoped.remove()
-        with hf.lock("k", wait=0, transaction=scoped):
-            scoped.execute(INSERT)
+        scoped.execute(INSERT)
+
+    write()
     assert read_state(hf) == "held"
     scoped.commit()
-    assert describe(hf.read_lock("k")) == "released"
+    assert read_state(hf) == "done"
 
 
-async def test_handler_that_removes_its_session_last_leaves_none_in_the_registry(locks):
+@pytest.mark.parametrize("is_function", [False, True])
+async def test_handler_that_removes_its_session_last_leaves_none_in_the_registry(
+    locks, is_function
+):
     engine = create_async_engine("postgresql+asyncpg://")  # it never connects
     scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
     async with holdfast.connect(locks.address) as hf:
 
-        @hf.once("k", transaction=scoped)
+        @hf.once("k", transaction=scoped.registry.__call__ if is_function else scoped)
         async def finish() -> None:
             await scoped.remove()
 
@@ -181,7 +194,8 @@ async def test_handler_that_removes_its_session_last_leaves_none_in_the_registry
 
 def test_result_is_stored_if_the_function_for_the_session_fails_afterwards(hf, scoped):
     sessions = [scoped()]
-    hf.once("k", transaction=sessions.pop)(lambda: None)()
+    with scoped.session_factory() as younger, younger.begin():
+        hf.once("k", transaction=sessions.pop)(lambda: None)()
     assert read_state(hf) == "done"
 
 
@@ -236,11 +250,45 @@ def test_book_that_commits_and_reads_is_not_refused_under_the_fixture(hf, flask_
     assert read_state(hf) == "done"
 
 
-def test_sessions_on_different_connections_do_not_share_a_key(hf, scoped):
-    class RoutedSession(Session):
-        def get_bind(self, *_, **__):
-            return self.info["connection"]
+@pytest.fixture
+def postgres_connection(postgres_url):
+    engine = create_engine(to_sqlalchemy_url(postgres_url))
+    with engine.connect() as connection:
+        connection.execute(CREATE)  # an earlier write, as of a test's set-up
+        yield connection
+    engine.dispose()
 
+
+@pytest.mark.parametrize("is_routed", [False, True])
+@pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint"])
+@pytest.mark.parametrize(("work", "state"), [("read", "done"), ("copy", "in_doubt")])
+def test_result_outlasts_the_sessions_savepoint_only_without_a_hidden_write(
+    hf, postgres_connection, mode, is_routed, work, state
+):
+    connection = postgres_connection
+    if mode == "conditional_savepoint":
+        connection.begin_nested()
+        connection.execute(INSERT)
+
+    @hf.once("k", transaction="session")
+    def run(session: Session) -> None:
+        session.scalar(COUNT)
+        if work == "copy":
+            with connection.connection.cursor().copy("COPY notes FROM STDIN") as copy:
+                copy.write_row((2,))
+
+    binding = {"info": {"connection": connection}} if is_routed else {"bind": connection}
+    with (RoutedSession if is_routed else Session)(
+        join_transaction_mode=mode, **binding
+    ) as session:
+        run(session)
+    connection.commit()
+    connection.close()
+    block_until(lambda: read_state(hf) != "held")
+    assert read_state(hf) == state
+
+
+def test_sessions_on_different_connections_do_not_share_a_key(hf, scoped):
     engine = scoped.get_bind()
     with engine.begin() as one, engine.begin() as other:
         first, second = (RoutedSession(info={"connection": each}) for each in (one, other))

@@ -85,8 +85,8 @@ class TransactionUse:
 class TransactionBlock(Protocol):
     """A running block or function whose lock has `transaction=`."""
 
-    def list_selected(self) -> list[Any]:
-        """Return the block's SQLAlchemy sessions or its connection. The list is empty for Django."""
+    session: Any
+    """Its SQLAlchemy session or connection, or None for Django."""
 
     def keep(self, hold: ClientHold) -> None:
         """Make the block's open transactions users of `hold` and of its lenders."""

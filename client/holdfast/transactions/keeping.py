@@ -115,23 +115,17 @@ class KeepingBlock:
             _check_django()
         else:
             self._selection = watch_session(options.transaction, is_async=is_async)
+        self.session: Any = self._selection and self._selection.owners[0]
         self._earlier_commits = self._count_commits()
-
-    def list_selected(self) -> list[Any]:
-        """Return the block's session or connection, and the sessions that have replaced it."""
-        if self._selection is None:
-            return []
-        self._selection.follow()
-        return self._selection.owners
 
     def _count_commits(self) -> int:
         orm = load_frameworks().sqlalchemy
-        return orm.count_commits(self._selection.owners[0]) if orm and self._selection else 0
+        return orm.count_commits(self.session) if orm and self.session is not None else 0
 
     def _list_open(self) -> Sequence[KeepingTransaction]:
         django, orm = load_frameworks()
         if orm and self._selection is not None:
-            first, *replacements = self.list_selected()
+            first, *replacements = self._selection.owners
             # The commits of a replacement are not counted, so a mere read after one would fail the hold when the session closes.
             owners = first, *filter(orm.may_have_changes, replacements)
             return [it for each in owners for it in orm.list_keeping(each)]
@@ -163,10 +157,10 @@ class KeepingBlock:
     def _is_inside_block_of(self, hold: ClientHold) -> bool:
         """Return whether a block runs under `hold` for the same transaction, which had not begun when that block did."""
         blocks = [] if hold.kept is None else list(hold.kept.blocks.values())
-        if self._selection is not None:
-            return any(self._selection.owners[0] in each.list_selected() for each in blocks)
-        if all(each.list_selected() for each in blocks):
+        if not any(each.session is self.session for each in blocks):
             return False
+        if self.session is not None:
+            return True
         django = load_frameworks().django
         if django is None or not django.is_in_atomic_block():
             return False
@@ -180,6 +174,8 @@ class KeepingBlock:
 
     def keep(self, hold: ClientHold) -> None:
         """Make the open transactions users of `hold` and of its lenders, unless they are already."""
+        if self._selection is not None:
+            self._selection.follow()
         for transaction in self._list_open():
             if transaction.obstacle is not None:  # it has arisen inside the block
                 message = "%s ends with its block, before its transaction: %s"

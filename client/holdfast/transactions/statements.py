@@ -99,6 +99,9 @@ _POSTGRESQL_WRITE_QUESTIONS: Final = (
     "SELECT 1 FROM pg_catalog.pg_locks WHERE pid = pg_backend_pid() AND locktype IN ('relation', 'object') "
     "AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock') LIMIT 1",
 )
+_POSTGRESQL_OWN_IDS: Final = (
+    "SELECT 1 FROM pg_catalog.pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'"
+)
 
 
 class Write(NamedTuple):
@@ -197,9 +200,7 @@ class StatementWatch:
         If it `is_backdated`, it has waited since the last write, and survives a rollback to a savepoint that was set after that.
         """
         waiting.watches.append(self)
-        position = (
-            max(self.last_activity, EARLIER_WRITE.position) if is_backdated else waiting.position
-        )
+        position = self.last_activity if is_backdated else waiting.position
         bisect.insort(self._waiting, (position, weakref.ref(waiting)), key=operator.itemgetter(0))
 
     @property
@@ -349,6 +350,14 @@ def fetch_rows(connection: Any, question: str) -> list[object]:
 def has_postgresql_written(finds_row: Callable[[str], object]) -> bool:
     """Ask PostgreSQL whether a transaction has written. `finds_row` runs a query in that transaction."""
     return all(map(finds_row, _POSTGRESQL_WRITE_QUESTIONS))
+
+
+def has_savepoint_written(finds_row: Callable[[str], object], *, depth: int) -> bool:
+    """Ask PostgreSQL whether the savepoint at `depth`, counted from 1, has written.
+
+    A write gives an id to the transaction and to each open savepoint, and each of these locks its id until it ends.
+    """
+    return bool(finds_row(f"{_POSTGRESQL_OWN_IDS} OFFSET {depth}"))
 
 
 def has_aborted_transaction(error: Exception) -> bool:

@@ -31,6 +31,7 @@ from .databases import Server
 SCALE = int(os.environ.get("HOLDFAST_TEST_TRANSACTIONS_SCALE", "1"))
 PROGRAMS_PER_ACT = 25 * SCALE
 TTL_SECONDS = 600
+READS_BESIDE_HANDLERS_MAX = 1000
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120 * SCALE)]
 
@@ -239,3 +240,24 @@ async def test_tasks_that_share_a_session_keep_the_three_properties(server, driv
                 await check_program(server, engine, cluster, client, generate_program(act, seed))
     finally:
         await engine.dispose()
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
+async def test_handlers_beside_a_task_that_keeps_reading_are_done_at_once(server, driver):
+    engine = create_async_engine(server.url.set(drivername=f"postgresql+{driver}"))
+    read, keys = text(server.write_statement("call", 0, "")), ["a", "b", "c"]
+    async with Cluster() as cluster, AsyncSession(engine) as session:
+        client = cluster.connect(ttl=TTL_SECONDS)
+
+        @client.once("{key}", transaction=session)
+        async def handle(key: str) -> None:
+            await let_loop_turn(1)
+
+        await session.execute(read)
+        handlers = asyncio.gather(*map(handle, keys))
+        for _ in range(READS_BESIDE_HANDLERS_MAX):
+            if not handlers.done():
+                await session.execute(read)
+        assert handlers.done()
+        assert [(await client.read_lock(each)).closed.by for each in keys] == ["done"] * len(keys)
+    await engine.dispose()

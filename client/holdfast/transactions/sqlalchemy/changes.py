@@ -29,7 +29,7 @@ from holdfast.transactions.sqlalchemy.tracking import (
     list_open_connections,
     list_own_sessions,
 )
-from holdfast.transactions.statements import NO_WRITE
+from holdfast.transactions.statements import NO_WRITE, has_savepoint_written
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -72,8 +72,20 @@ def _find_write_since(session: Session, position: int, *, may_await: bool = Fals
 
 def has_hidden_write(connection: Connection) -> bool:
     """Return whether PostgreSQL reports a write that no statement has shown, such as a `COPY`. Only a blocking driver is asked."""
-    dialect = connection.dialect
-    return dialect.name == "postgresql" and not dialect.is_async and ask_postgresql(connection)
+    return _can_ask_at_once(connection) and ask_postgresql(connection)
+
+
+def has_hidden_write_in_savepoint(session: Session, connection: Connection) -> bool:
+    """Do what `has_hidden_write` does, for the savepoint in which `session` has joined the transaction of `connection`."""
+    if not (connection.in_nested_transaction() and _can_ask_at_once(connection)):
+        return False
+    # In this mode, a session sets its savepoint only inside one of the caller.
+    depth = 2 if session.join_transaction_mode == "conditional_savepoint" else 1
+    return ask_postgresql(connection, functools.partial(has_savepoint_written, depth=depth))
+
+
+def _can_ask_at_once(connection: Connection) -> bool:
+    return connection.dialect.name == "postgresql" and not connection.dialect.is_async
 
 
 def ask_database_after(step: Call, named: Selection | None) -> Call:

@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from holdfast.locking.snapshots import find_caller
 from holdfast.runtime.logs import log
+from holdfast.transactions.sqlalchemy.tracking import list_own_sessions
 
 
 class Selection:
@@ -41,9 +42,9 @@ class Selection:
         if self._caller is None or self._caller() is not find_caller():
             return None
         try:
-            found = (
-                None if self._is_removed() else resolve_owner(self._given, is_async=self._is_async)
-            )
+            if not self._may_be_replaced():
+                return None
+            found = resolve_owner(self._given, is_async=self._is_async)
         except Exception as error:  # noqa: BLE001 - the application's own function, whose scope may have ended
             log.debug("the option transaction gives no session any more: %r", error)
             return None
@@ -56,13 +57,15 @@ class Selection:
         """Return the open connections that the sessions would get from `get_bind`, although they may not have used them yet."""
         return [it for each in self.owners if self.is_session for it in list_routed(each)]
 
-    def _is_removed(self) -> bool:
-        """Return whether a scoped session has no current session. Asking for it would make one, which nobody removes."""
+    def _may_be_replaced(self) -> bool:
+        """Return whether a new session may be in use. Otherwise asking for the current one could make one that nobody removes."""
         asyncio = sys.modules.get("sqlalchemy.ext.asyncio")
         scoped_class = (
             asyncio.async_scoped_session if asyncio and self._is_async else scoped_session
         )
-        return isinstance(self._given, scoped_class) and not self._given.registry.has()
+        if isinstance(self._given, scoped_class):
+            return bool(self._given.registry.has())
+        return any(each.hash_key > self.owners[-1].hash_key for each in list_own_sessions())
 
 
 def list_routed(session: Session) -> list[Connection]:

@@ -16,6 +16,7 @@ from holdfast.transactions.sqlalchemy.changes import (
     ask_database_after,
     describe_changes,
     has_hidden_write,
+    has_hidden_write_in_savepoint,
     list_unflushed,
     may_have_changes,
     watch_other_sessions,
@@ -232,20 +233,27 @@ class SessionCommit:
         """
         if not self._has_begun_by_itself() or list_unflushed(self._session):
             return []
-        written: list[Connection] = []
-        unwritten: list[Connection] = []
-        for each in list_open_connections(self._session):
-            watch = find_watch(each)
-            user, earlier_activity = watch.joined_by
-            if (
-                user == id(self._session.get_transaction())
-                and watch.last_activity > earlier_activity
-            ):
-                return []
-            (written if watch.last_activity or watch.last_write != NO_WRITE else unwritten).append(
-                each
-            )
-        return [] if not written or any(map(has_hidden_write, unwritten)) else written
+        connections = list_open_connections(self._session)
+        if any(map(self._has_done_more_than_read, connections)):
+            return []
+        written = list(filter(self._may_have_earlier_writes, connections))
+        if not written or any(has_hidden_write(it) for it in connections if it not in written):
+            return []
+        is_hidden = any(has_hidden_write_in_savepoint(self._session, each) for each in written)
+        return [] if is_hidden else written
+
+    def _has_done_more_than_read(self, connection: Connection) -> bool:
+        """Return whether a statement has failed or may have written since the session's transaction joined `connection`."""
+        watch = find_watch(connection)
+        user, earlier_activity = watch.joined_by
+        return (
+            user == id(self._session.get_transaction()) and watch.last_activity > earlier_activity
+        )
+
+    def _may_have_earlier_writes(self, connection: Connection) -> bool:
+        watch = find_watch(connection)
+        is_known = watch.last_activity > 0 or watch.last_write != NO_WRITE
+        return is_known or connection in list_routed(self._session)
 
     @property
     def sqlite_file(self) -> str | None:

@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Dialect, Engine, exc, util
 
+from holdfast.runtime.background import find_running_task
 from holdfast.runtime.logs import log
+from holdfast.runtime.positions import next_position
 from holdfast.transactions.sqlalchemy.listeners import SharedListeners, listen_at_one_of
 from holdfast.transactions.sqlalchemy.mysql_snapshots import report_snapshot
 from holdfast.transactions.statements import (
@@ -44,8 +46,6 @@ if TYPE_CHECKING:
     from holdfast.transactions.statements import Write
 
 _UNREAD_STATEMENTS_MAX: Final = 32
-_QUESTIONS_MAX: Final = 32
-"""The most questions that one task waits for in a row, while other tasks keep sending statements that may write."""
 _TEST_QUERY: Final = "SELECT 1"
 _STATEMENT_EVENTS: Final = ("do_execute", "do_executemany", "do_execute_no_params")
 _MYSQL_DIALECTS: Final = ("mysql", "mariadb")
@@ -80,6 +80,10 @@ class _TransactionWatch(StatementWatch):
         """Whether asyncpg's adapter has forgotten the transaction, because the question has found the connection lost."""
         self.answered: asyncio.Event | None = None
         """While a task's question is on its way, the event that is set afterwards."""
+        self.answered_until = 0
+        """The position at which the last question that has an answer was sent."""
+        self.answered_tasks: Final[set[object]] = set()
+        """The tasks that have got an answer in their current turn on the event loop."""
         self.is_ending = False
         """Whether COMMIT or ROLLBACK is about to be sent. A later question would begin a new transaction."""
 
@@ -138,8 +142,11 @@ def find_driver_connection(connection: Connection) -> Any:
 
 def find_last_write(connection: Connection, *, may_ask: bool) -> Write:
     """Return the latest write in the connection's transaction. Without `may_ask`, a statement that may have written counts."""
+    watch = find_watch(connection)
+    if not may_ask and watch.answered_tasks and find_running_task() in watch.answered_tasks:
+        return watch.last_write
     ask = functools.partial(ask_postgresql, connection) if may_ask else None
-    return find_watch(connection).find_last_write(find_driver_connection(connection), ask)
+    return watch.find_last_write(find_driver_connection(connection), ask)
 
 
 def needs_question(connection: Connection) -> bool:
@@ -151,23 +158,30 @@ def needs_question(connection: Connection) -> bool:
 
 
 def await_answer(connection: Connection) -> None:
-    """Ask until an answer covers all statements of an asynchronous connection. Tasks share the question that is on its way.
+    """Wait for the answer to a question that was sent after all earlier statements. Tasks share the one that is on its way.
+
+    Statements that were sent meanwhile belong to other tasks, which may keep sending them. So for the rest of the caller's turn on
+    the event loop, `find_last_write` disregards those that only may write.
 
     The caller must have arranged that `finish_question` runs before the transaction ends.
     """
-    for _ in range(_QUESTIONS_MAX):
+    called_at = next_position()
+    while (watch := find_watch(connection)).answered_until < called_at:
         if not needs_question(connection):
             return
-        watch = find_watch(connection)
         if watch.answered is not None:
             await_in_greenlet(watch.answered.wait())
             continue
         answered = watch.answered = asyncio.Event()
+        sent_at = next_position()
         try:
             find_last_write(connection, may_ask=True)
+            watch.answered_until = sent_at
         finally:
             watch.answered = None
             answered.set()
+    watch.answered_tasks.add(task := find_running_task())
+    asyncio.get_running_loop().call_soon(watch.answered_tasks.discard, task)
 
 
 def finish_question(connection: Connection) -> None:
@@ -190,7 +204,9 @@ def finish_question(connection: Connection) -> None:
         raise
 
 
-def ask_postgresql(connection: Connection) -> bool:
+def ask_postgresql(
+    connection: Connection, question: Callable[..., bool] = has_postgresql_written
+) -> bool:
     """Ask PostgreSQL whether the connection's transaction has written. This also finds a `COPY` that bypassed SQLAlchemy.
 
     The query uses a DB-API cursor, so that a lost connection fails the application's next statement, and not the Holdfast call.
@@ -200,7 +216,7 @@ def ask_postgresql(connection: Connection) -> bool:
         return True
     dbapi_connection = connection.connection.dbapi_connection
     try:
-        return has_postgresql_written(functools.partial(fetch_rows, dbapi_connection))
+        return question(functools.partial(fetch_rows, dbapi_connection))
     except Exception as error:
         if find_driver_connection(connection) is None:
             return True  # another task's statement has discarded the connection
