@@ -168,6 +168,12 @@ def test_view_that_raises_rolls_back_and_releases(sqlite_url: str, start, observ
     assert (site.read_balance(), observer.is_locked(KEY)) == (0, False)
 
 
+def test_bonus_in_doubt_is_logged_and_not_called_busy(sqlite_url: str, start, caplog) -> None:
+    site = start(sqlite_url, ("db.session.commit()  # stores", "abort(400)  # stores"))
+    assert [site.post("/bonus").status_code for _ in range(2)] == [400, 503]
+    assert "is in doubt" in caplog.text
+
+
 def test_tests_of_the_page_pass_on_a_server(sqlalchemy_url: str, tmp_path: Path) -> None:
     output = run_tests_of_page(PAGE, tmp_path, PATIENT, TEST_DATABASE_URL=sqlalchemy_url)
     assert "3 passed" in output
