@@ -1,9 +1,11 @@
 """Finds the session or the connection that the option `transaction=` selects, and follows a scoped session that is replaced.
 
-time 0  a handler is called, and its scoped session gives session 1
-time 1  the handler calls `remove()`, or runs a Celery task with `apply()`, whose `task_postrun` does
-time 2  the handler adds its row, for which the scoped session makes session 2
-time 3  the handler returns. Session 1 is closed, but the key must wait for the commit of session 2
+The session that is current when a call begins need not be the one that gets its rows:
+
+    time 0  a handler is called, and its scoped session gives session 1
+    time 1  the handler calls `remove()`, or runs a Celery task with `apply()`, whose `task_postrun` does
+    time 2  the handler adds its row, for which the scoped session makes session 2
+    time 3  the handler returns. Session 1 is closed, but the key must wait for the commit of session 2
 """
 
 from __future__ import annotations
