@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
@@ -11,7 +12,7 @@ from celery import Celery
 from celery.signals import task_postrun
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -156,6 +157,33 @@ def test_reconcile_commits_the_session_that_has_replaced_the_first(hf, scoped):
     assert (report.outcome, read_state(hf), scoped.scalar(COUNT)) == ("settled", "done", 1)
 
 
+async def test_reconcile_commits_the_async_session_that_has_replaced_the_first(locks, postgres_url):
+    url = make_url(to_sqlalchemy_url(postgres_url)).set(drivername="postgresql+asyncpg")
+    engine = create_async_engine(url)
+    scoped = async_scoped_session(async_sessionmaker(engine), lambda: "request")
+
+    async def recover() -> str:
+        await scoped.remove()
+        gc.collect()
+        await scoped.execute(CREATE)
+        return "found"
+
+    async with holdfast.connect(locks.address) as hf:
+
+        @hf.once("k", transaction=scoped, recover=recover)
+        async def write() -> str:
+            raise LookupError
+
+        with suppress(LookupError):
+            await write()
+        (report,) = (await hf.reconcile(write, older_than=0)).keys
+    await scoped.remove()
+    async with engine.connect() as connection:
+        rows = await connection.scalar(COUNT)
+    await engine.dispose()
+    assert (report.outcome, rows) == ("settled", 0)
+
+
 def test_session_of_an_inner_application_context_does_not_share_the_lock(hf, flask_app, db):
     with flask_app.app_context(), hf.lock("k", transaction=db.session):
         db.session.execute(INSERT)
@@ -286,6 +314,32 @@ def test_result_outlasts_the_sessions_savepoint_only_without_a_hidden_write(
     connection.close()
     block_until(lambda: read_state(hf) != "held")
     assert read_state(hf) == state
+
+
+@pytest.mark.parametrize("is_routed", [False, True])
+@pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint", "rollback_only"])
+@pytest.mark.parametrize("undo", ["ROLLBACK TO SAVEPOINT outer_one", "ROLLBACK"])
+def test_result_of_an_unseen_write_does_not_outlast_a_rollback_of_the_caller(
+    hf, postgres_connection, mode, is_routed, undo
+):
+    connection = postgres_connection
+    connection.exec_driver_sql("SAVEPOINT outer_one")
+
+    @hf.once("k", transaction="session")
+    def run(session: Session) -> None:
+        session.connection().connection.cursor().execute(str(INSERT))
+        session.commit()
+        session.scalar(COUNT)
+
+    binding = {"info": {"connection": connection}} if is_routed else {"bind": connection}
+    with (RoutedSession if is_routed else Session)(
+        join_transaction_mode=mode, **binding
+    ) as session:
+        run(session)
+    connection.exec_driver_sql(undo)
+    connection.commit()
+    connection.close()
+    assert read_state(hf) == "in_doubt"
 
 
 def test_sessions_on_different_connections_do_not_share_a_key(hf, scoped):

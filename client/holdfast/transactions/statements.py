@@ -194,14 +194,19 @@ class StatementWatch:
         self._savepoints: list[tuple[str, int, Write, Write, int | None]] = []
         self._failures: list[int] = []
 
-    def add(self, waiting: WaitingObserver, *, is_backdated: bool = False) -> None:
+    def add(self, waiting: WaitingObserver, *, outlasts: int = 0) -> None:
         """Let the rollbacks and failures of this transaction reach `waiting`. The caller must keep `waiting` alive.
 
-        If it `is_backdated`, it has waited since the last write, and survives a rollback to a savepoint that was set after that.
+        `outlasts` is the position of an open savepoint without writes, whose rollback does not concern `waiting`, or 0.
         """
         waiting.watches.append(self)
-        position = self.last_activity if is_backdated else waiting.position
-        bisect.insort(self._waiting, (position, weakref.ref(waiting)), key=operator.itemgetter(0))
+        entry = outlasts or waiting.position, weakref.ref(waiting)
+        bisect.insort(self._waiting, entry, key=operator.itemgetter(0))
+
+    @property
+    def last_savepoint(self) -> int:
+        """The position of the innermost savepoint that this tracker has seen, or 0."""
+        return self._savepoints[-1][1] if self._savepoints else 0
 
     @property
     def has_open_guess(self) -> bool:

@@ -77,7 +77,7 @@ def has_hidden_write(connection: Connection) -> bool:
 
 def has_hidden_write_in_savepoint(session: Session, connection: Connection) -> bool:
     """Do what `has_hidden_write` does, for the savepoint in which `session` has joined the transaction of `connection`."""
-    if not (connection.in_nested_transaction() and _can_ask_at_once(connection)):
+    if not _can_ask_at_once(connection):
         return False
     # In this mode, a session sets its savepoint only inside one of the caller.
     depth = 2 if session.join_transaction_mode == "conditional_savepoint" else 1
@@ -138,6 +138,8 @@ def watch_writes(session: Session) -> Callable[[], str | None]:
     # Statements get their positions when they are read, so the earlier ones must be read first.
     for each in _list_uncommitted(session):
         find_last_write(each, may_ask=False)
+    for each in list_routed(session):
+        find_watch(each, may_have_written=False)  # the session may not have used it yet
     return functools.partial(describe_changes, session, next_position(), list_unflushed(session))
 
 

@@ -39,7 +39,7 @@ from holdfast.transactions.sqlalchemy.statements import (
 from holdfast.transactions.statements import WaitingObserver, is_uncommitted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from sqlalchemy import Connection, RootTransaction
     from sqlalchemy.engine import ExceptionContext
@@ -174,14 +174,17 @@ class ConnectionWatch:
         self._has_missed_end = True
 
     def add_result(
-        self, observer: ResultObserver, *, is_backdated: bool = False
+        self, observer: ResultObserver, outlasted: Mapping[Connection, int] | None = None
     ) -> WaitingObserver:
-        """Let the `observer` of a `once` call wait for the session and all connections, also those attached later."""
+        """Let the `observer` of a `once` call wait for the session and all connections, also those attached later.
+
+        `outlasted` has the positions of savepoints whose rollback does not concern the result.
+        """
         waiting = WaitingObserver(observer, _await_if_needed, began_at=observer.began_at)
         self._results[waiting] = None
         self._has_failed = False
-        for statements in self._statements.values():
-            statements.add(waiting, is_backdated=is_backdated)
+        for connection, statements in self._statements.items():
+            statements.add(waiting, outlasts=outlasted[connection] if outlasted else 0)
             if statements.last_failure:
                 statements.note_failure()
         return waiting
@@ -308,13 +311,13 @@ def watch_for_lock(connection: Connection, lock: LockObserver) -> ConnectionWatc
 
 
 def watch_for_result(
-    connections: Sequence[Connection], observer: ResultObserver
+    savepoints: Mapping[Connection, int], observer: ResultObserver
 ) -> ConnectionWatch:
-    """Let a result wait only for the caller's `connections`, whatever becomes of a session's transaction that has only read."""
+    """Let a result wait only for connections of the caller, and outlast the savepoint of a reading session on each, if any."""
     watch = ConnectionWatch()
-    for each in connections:
+    for each in savepoints:
         watch.attach(each, is_callers=True)
-    watch.add_result(observer, is_backdated=True)
+    watch.add_result(observer, savepoints)
     return watch
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import weakref
 from typing import TYPE_CHECKING, Any, Final
@@ -103,7 +104,9 @@ def end_transactions(sessions: Sequence[Session], *, commits: bool) -> Any:
 
 async def _await_each(methods: Sequence[Callable[[], Any]]) -> None:
     for each in methods:
-        await each()
+        result = each()
+        if inspect.isawaitable(result):  # a removed session may have outlived its `AsyncSession`
+            await result
 
 
 def select(given: object, *, is_async: bool) -> Selection | None:
@@ -239,15 +242,22 @@ class SessionCommit:
         written = list(filter(self._may_have_earlier_writes, connections))
         if not written or any(has_hidden_write(it) for it in connections if it not in written):
             return []
-        is_hidden = any(has_hidden_write_in_savepoint(self._session, each) for each in written)
+        in_savepoints = filter(self._find_savepoint, written)
+        is_hidden = any(has_hidden_write_in_savepoint(self._session, it) for it in in_savepoints)
         return [] if is_hidden else written
+
+    def _is_last_user(self, connection: Connection) -> bool:
+        return find_watch(connection).session_transaction_id == id(self._session.get_transaction())
+
+    def _find_savepoint(self, connection: Connection) -> int:
+        """Return the position of the savepoint in which the session's transaction has joined `connection`, or 0."""
+        return find_watch(connection).savepoint_of_session if self._is_last_user(connection) else 0
 
     def _has_done_more_than_read(self, connection: Connection) -> bool:
         """Return whether a statement has failed or may have written since the session's transaction joined `connection`."""
         watch = find_watch(connection)
-        user, earlier_activity = watch.joined_by
         return (
-            user == id(self._session.get_transaction()) and watch.last_activity > earlier_activity
+            self._is_last_user(connection) and watch.last_activity > watch.activity_before_session
         )
 
     def _may_have_earlier_writes(self, connection: Connection) -> bool:
@@ -278,7 +288,8 @@ class SessionCommit:
     def observe(self, observer: ResultObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
         if connections := self._list_written_before():
-            return watch_for_result(connections, observer).has_ended
+            savepoints = {each: self._find_savepoint(each) for each in connections}
+            return watch_for_result(savepoints, observer).has_ended
         watch = self._watch_open_connections()
         waiting = watch.add_result(observer)
         self._assign_to_savepoint([waiting])

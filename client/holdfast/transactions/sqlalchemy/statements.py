@@ -72,8 +72,12 @@ class _TransactionWatch(StatementWatch):
         self.transaction: Final = transaction and weakref.ref(transaction)
         self.unread: Final[list[tuple[object, weakref.ref[object]]]] = []
         """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
-        self.joined_by: tuple[int, int] = 0, 0
-        """The `id` of the session's transaction that has last begun to use the connection, and `last_activity` at that time."""
+        self.session_transaction_id = 0
+        """The `id` of the session's transaction that has last begun to use the connection."""
+        self.activity_before_session = 0
+        """The value of `last_activity` at that time."""
+        self.savepoint_of_session = 0
+        """The position of the savepoint in which that session has joined the caller's transaction, or 0 if none was seen."""
         self.disconnect: Exception | None = None
         """The driver's error with which `ask_postgresql` has found the connection lost. The application has yet to get it."""
         self.is_forgotten = False

@@ -45,6 +45,7 @@ class ConnectionListener(Protocol):
         """Handle a connection that the session has just begun to use."""
 
 
+_SAVEPOINT_MODES: Final = ("create_savepoint", "conditional_savepoint")
 _FIRST_SESSION: Final = 1
 """The `hash_key` of the first session of a process."""
 
@@ -163,7 +164,12 @@ def _note_connection(
     _add_reference(_connections.setdefault(session, set()), connection)
     watch = find_watch(connection, may_have_written=connection in list_binds(session))
     if not transaction.nested:
-        watch.joined_by = id(transaction), watch.last_activity
+        watch.session_transaction_id = id(transaction)
+        watch.activity_before_session = watch.last_activity
+        has_savepoint = (
+            connection.in_nested_transaction() and session.join_transaction_mode in _SAVEPOINT_MODES
+        )
+        watch.savepoint_of_session = watch.last_savepoint if has_savepoint else 0
     if commits := _commits.get(session):
         for each in _list_alive(commits):
             each.watch_connection(connection)
