@@ -27,7 +27,6 @@ from holdfast.sessions.known_cluster import KnownCluster, recall_cluster
 from holdfast.stores import capabilities
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.store_address import SqlEngine, SqlUrl, StoreAddress
-from holdfast.stores.write_guard import WriteGuard
 from holdfast.text.small_files import read_env_variable
 
 if TYPE_CHECKING:
@@ -119,14 +118,12 @@ def _unpickle_settings(values: dict[str, Any]) -> Settings:
 
 @dataclass(frozen=True, slots=True)
 class Ports:
-    """The clock, randomness, session id generator, transport and guard of a client, which tests and integrations may replace."""
+    """The clock, randomness, session id generator and transport of a client, which tests may replace."""
 
     clock: Clock = field(default_factory=BootClock)
     draw: Callable[[], float] = field(default_factory=lambda: random.SystemRandom().random)
     new_session_id: Callable[[], str] = field(default_factory=lambda: new_session_id)
     transport: Transport | None = None
-    guard: WriteGuard = field(default_factory=WriteGuard)
-    """Only the blocking client asks it."""
 
 
 def settings_of(

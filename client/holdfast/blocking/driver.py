@@ -58,12 +58,12 @@ from holdfast.sessions.pool_jobs import ContextMark
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
+    from holdfast.blocking.write_guard import WriteGuard
     from holdfast.connection.requester import FirstTry
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.locking.core import ClientCore
     from holdfast.options import LockOptions
     from holdfast.stores.direct_calls import DirectCalls
-    from holdfast.stores.write_guard import WriteGuard
     from holdfast.wire import AttemptMark
 
 

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
 
     from holdfast.blocking.driver import BlockingDriver
+    from holdfast.blocking.write_guard import WriteGuard
     from holdfast.sessions.session import Session
-    from holdfast.stores.write_guard import WriteGuard
 
 
 class CoroutineRunner(Protocol):

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.blocking.driver import BlockingDriver
 from holdfast.blocking.grant import make_grant_factory
+from holdfast.blocking.write_guard import GuardedPorts, WriteGuard
 from holdfast.client import AsyncClient
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
@@ -47,7 +48,6 @@ if TYPE_CHECKING:
     from holdfast.blocking.gevent_thread import HubResult, NativeThread
     from holdfast.locking.core import ClientCore
     from holdfast.settings import Settings
-    from holdfast.stores.write_guard import WriteGuard
 
     ResultOrError = tuple[Any, BaseException | None]
     ResultQueue = SimpleQueue[ResultOrError] | HubResult[ResultOrError]
@@ -73,7 +73,7 @@ class LoopThread:
         self._forks = forks.count_forks()
         self._host: LoopThread = self
         """The object that runs the loop."""
-        self.guard: WriteGuard = ports.guard
+        self.guard: WriteGuard = ports.guard if isinstance(ports, GuardedPorts) else WriteGuard()
         self.is_stopped: bool = False
         self._calls: set[CrossThreadCall] = set()
         self._has_ended = False

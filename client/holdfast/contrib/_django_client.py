@@ -35,9 +35,10 @@ from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
 
 from holdfast.blocking.client import Client, connect_sync
+from holdfast.blocking.write_guard import GuardedPorts
 from holdfast.contrib._django_address import build_address, is_test_database
 from holdfast.contrib._django_guard import RealDatabaseGuard
-from holdfast.settings import Ports, Settings
+from holdfast.settings import Settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -153,7 +154,7 @@ def connect_to_store(address: Any, options: dict[str, Any]) -> Client:
 
 def _create_guarded_client(address: Any, options: dict[str, Any]) -> Client:
     checked = connect_sync(address, **options)._settings  # noqa: SLF001 - our own client, which has opened nothing
-    return Client(checked, functools.partial(Ports, guard=RealDatabaseGuard(address)))
+    return Client(checked, functools.partial(GuardedPorts, guard=RealDatabaseGuard(address)))
 
 
 def _is_worker_of_test_run() -> bool:

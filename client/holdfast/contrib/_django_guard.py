@@ -25,10 +25,10 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.dummy.base import DatabaseWrapper as DummyDatabaseWrapper
 
+from holdfast.blocking.write_guard import WriteGuard
 from holdfast.contrib._django_address import build_address, is_test_database
 from holdfast.options import AttemptOptions
 from holdfast.runtime.logs import log
-from holdfast.stores.write_guard import WriteGuard
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions

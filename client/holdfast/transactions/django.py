@@ -175,7 +175,7 @@ class DjangoTransaction:
 
     def __init__(self, connection: Any) -> None:
         self.owner = connection
-        self.owners = (connection,)
+        self.owners: tuple[object, ...] = (connection,)
 
     @property
     def obstacle(self) -> str | None:

@@ -12,7 +12,7 @@ ALLOWED = {
     "Python": "MetaPathFinder SourceLoader set_default_executor",
     "frameworks": "ATOMIC_REQUESTS FieldInfo LoopExit async_to_sync handle_payment preload_app task_routes",
     "Celery": "on_success task_always_eager",
-    "Django": "QueryDict UpdateView bound_method list_editable",
+    "Django": "QueryDict UpdateView bound_method django_db_setup list_editable",
     "Flask": "after_request current_app get_or_404 teardown_appcontext",
     "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths protocol_version",
     "Linux": "dirty_expire_centisecs ip_nonlocal_bind overcommit_memory",

@@ -30,7 +30,7 @@ class Selection:
         """Begin with `first`, the result of `resolve_owner` for `given`."""
         self._given = given
         self._is_async = is_async
-        self.is_session = isinstance(first, Session)
+        self.is_session: bool = isinstance(first, Session)
         self._caller = weakref.ref(find_caller()) if self.is_session and callable(given) else None
         self.owners: list[Any] = [first]
         """The session or the connection, and the sessions that have replaced it. The program may still use any of them."""

@@ -183,7 +183,7 @@ class SessionCommit:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self.commit_count = 0
+        self.commit_count: int = 0
         self._unchanged_since: int | None = None
         """The position of the last commit, unless the session has changed an object or rolled back since."""
         # The keys are weak, because no event reports the end of a transaction whose last ROLLBACK fails.

@@ -9,7 +9,10 @@ Mistakes to avoid:
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
+
+from holdfast.settings import Ports
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions
@@ -23,3 +26,10 @@ class WriteGuard:
 
     def check_write(self, call: str) -> None:
         """Check another call that changes records, such as `resolve` or `grant.complete`."""
+
+
+@dataclass(frozen=True, slots=True)
+class GuardedPorts(Ports):
+    """The ports of a blocking client that has a guard. `Ports` is public, and this hook is not."""
+
+    guard: WriteGuard = field(default_factory=WriteGuard)
