@@ -61,7 +61,7 @@ def render_reference_page() -> str:
         "After a loss of data, tokens that follow a clock rise only if that clock was not set back.",
         "Tokens [that began at 1](../operations/upgrading.md#fencing-tokens-that-began-at-1) do not follow the clock.",
     ]
-    return "\n".join(lines) + "\n" + _SHARING_IN_SQL + _ONCE_IN_SQL
+    return "\n".join(lines) + "\n" + _SHARING_IN_SQL + _SHARING_IN_REDIS + _ONCE_IN_SQL
 
 
 _SHARING_IN_SQL: Final = """
@@ -79,6 +79,25 @@ For more than about a thousand of either, use a cluster. |
 If permits are only waited for, it queues. |
 | a role without DDL rights | `shared` and `semaphore` raise `Unsuitable` until the owner has \
 [extended the tables](../operations/upgrading.md#sql-stores). |
+"""
+
+
+_SHARING_IN_REDIS: Final = """
+## Shared locks and semaphores on Redis
+
+They follow the [cluster's rules](../guide/lock-types.md#shared-locks) too, with these differences:
+
+| topic | behaviour |
+| --- | --- |
+| a failover | It can lose the last grants. A semaphore can then have more holders than its limit until their next renewal, \
+and a permit has no fence that would stop them. |
+| waiting readers | They enter one after the other, each with a script of its own. \
+One that has died can hold up those behind it for some seconds. \
+A new reader does not wait for them, unless a writer or more than 100 readers wait. |
+| many holders | One script renews all shared holds of a client, and one forces all readers of a key. \
+Redis does nothing else meanwhile. For more than about a thousand of either, use a cluster. |
+| workers of 0.7.0 and older | They see one exclusive holder, named `(readers)` or `(semaphore)`, \
+and wait for it in the same queue. Their `force_release` ends all readers or permits of the key. |
 """
 
 
@@ -150,7 +169,8 @@ _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
     "waiting": ("`polling`: a waiter polls", "`pushed`: the store notifies a waiter"),
     "calls": (
         "`locks`: exclusive locks, of one key or several, and `force_release`",
-        "`once`: also shared locks, semaphores, `once`, `complete`, `resolve` and `closures`",
+        "`shared`: also shared locks and semaphores",
+        "`once`: also `once`, `complete`, `resolve` and `closures`",
         "`all`: also checkpoints, `on_unclean`, `require_clean`, deadlock detection, watching, observing elections, "
         "history and explanations",
     ),

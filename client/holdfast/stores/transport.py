@@ -1,13 +1,13 @@
 """The transport for the SQL and Redis stores, which turns typed requests into calls of a `Store`.
 
-`holdfast.protocol` validates requests and builds responses. Every store has exclusive locks; a SQL store also has shared
-locks, attempts and done records. Any other request raises `Unsuitable` before the store is contacted.
+`holdfast.protocol` validates requests and builds responses. Every store has exclusive locks, shared locks and semaphores;
+a SQL store also has attempts and done records. Any other request raises `Unsuitable` before the store is contacted.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import msgspec
 
@@ -87,8 +87,6 @@ class Store(ABC):
     Each call takes effect at most once, and may raise `Refusal`, `NotSent` or `NoResponse`.
     """
 
-    has_shared_locks: ClassVar[bool] = False
-
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         self.name: Final = address.capabilities.store
         self.granted: Final = GrantedHolds()
@@ -139,7 +137,7 @@ class Store(ABC):
 
     @abstractmethod
     async def read_lock(self, key: str) -> LockState:
-        """Return the holder and waiters of one key."""
+        """Return the holders and waiters of one key."""
 
     @abstractmethod
     async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
@@ -240,15 +238,10 @@ class StoreTransport:
         return cast("outcomes.TableOutcome", await self._run_record_call(operation))
 
     async def _acquire(self, operation: Acquire) -> Granted:
-        store = self._store
-        if operation.terms.mode == "shared" and not store.has_shared_locks:
-            raise Unsuitable(
-                f"{store.name} has exclusive locks, but no shared locks or semaphores. {RECORD_STORES_HINT}."
-            )
-        request = convert_acquire(operation, has_shared_locks=store.has_shared_locks)
+        request = convert_acquire(operation)
         if request is None:
             self._raise_unsupported("has no on_unclean or require_clean")
-        return await store.acquire(request)
+        return await self._store.acquire(request)
 
     async def _force_release(self, operation: ForceRelease) -> outcomes.ForceReleased:
         """Force a release, and log it, because these stores have no history."""
@@ -280,16 +273,12 @@ class StoreTransport:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")
 
 
-def convert_acquire(
-    operation: Acquire, *, has_shared_locks: bool = False
-) -> StoreAcquireRequest | None:
+def convert_acquire(operation: Acquire) -> StoreAcquireRequest | None:
     """Convert `operation` to an acquire request for a SQL or Redis store, or return None if it uses an unsupported option."""
     terms = operation.terms
     if terms is not DEFAULT_TERMS and terms != Terms(
         terms.mode, terms.limit, attempt=terms.attempt
     ):
-        return None
-    if terms.mode == "shared" and not has_shared_locks:
         return None
     if not isinstance(operation.request_id, int):
         raise _invalid_request_id_error()

@@ -1,4 +1,6 @@
-"""The Redis lock store. Begin with `store.py`. `scripts.py` has the keys, and the rules of a lock in Lua.
+"""The Redis lock store. Begin with `store.py`.
+
+`scripts.py` has the keys and the rules of a lock in Lua, `groups.py` those of sharing.
 
 When you change a script:
 * Declare no key but `PREFIX`, which never exists. While a Redis Cluster moves the slot, it then redirects every script. With a

@@ -92,8 +92,6 @@ CLOSE_SECONDS: Final = 2.0
 class SqlStore(Store):
     """The store of one client in a SQL database."""
 
-    has_shared_locks = True
-
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         """Create the store without connecting to the database."""
         super().__init__(address, clock, draw)
@@ -356,7 +354,7 @@ class SqlStore(Store):
         """Run a call for `DirectCalls`, and return its result or its error."""
         if self._work.is_ready:
             match operation:
-                case Acquire() if request := convert_acquire(operation, has_shared_locks=True):
+                case Acquire() if request := convert_acquire(operation):
                     return self._acquire_directly(request, seconds)
                 case Release(session, token):
                     return self._first_tries.release_blocking(seconds, session, token)
