@@ -38,6 +38,7 @@ STORES = (
     "mariadb",
     "redis",
     "sharded",
+    "valkey",
     "cluster",
     "plain",
 )
@@ -46,7 +47,7 @@ STORES = (
 NETWORKED = ("postgres", "mysql", "mariadb", "redis", "cluster", "plain")
 CLUSTERS = ("cluster", "plain")
 NEEDS = {
-    **{each: f"{each}_server" for each in ("postgres", "mysql", "mariadb", "redis")},
+    **{each: f"{each}_server" for each in ("postgres", "mysql", "mariadb", "redis", "valkey")},
     "sharded": "redis_server",
     **dict.fromkeys(CLUSTERS, "node_processes"),
 }
@@ -56,10 +57,13 @@ WHOLE = ("memory", *CLUSTERS)
 """Those that run the lock table itself, and so have all of it."""
 STYLES_BY_STORE = {"mysql": ("blocking",), "mariadb": ("async",)}
 """The two servers run the same code of the client, so they share the two styles of calling it."""
-VARIANTS = {"mariadb": "mysql", "sharded": "redis", "plain": "cluster"}
+VARIANTS = {"mariadb": "mysql", "sharded": "redis", "valkey": "redis", "plain": "cluster"}
 """Each of these stores shares nearly all code with another, which stands for it in the gate."""
 MODULE_FOR_ALL_VARIANTS = "test_locks.py"
 """The module that the gate runs on the variants too."""
+NOT_INSTALLED_FOR_GATE = ("valkey",)
+KEEPING_RECORDS = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster", "plain")
+"""Those that have `once`."""
 SECOND_STYLES = {("postgres", "blocking"), ("cluster", "async")}
 """The pairs of a server and a style that the gate leaves out, because it has the same style on another server."""
 SAMPLED = ("postgres", "mysql", "cluster")
@@ -85,7 +89,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         marks = [pytest.mark.needs(NEEDS[store])] if store in NEEDS else []
         has_stand_in = VARIANTS.get(store) in names
         is_spare = has_stand_in and metafunc.definition.path.name != MODULE_FOR_ALL_VARIANTS
-        if is_spare or (store, style) in SECOND_STYLES:
+        if is_spare or store in NOT_INSTALLED_FOR_GATE or (store, style) in SECOND_STYLES:
             marks.append(pytest.mark.release)
         elif store in SAMPLED and {"memory", "sqlite"} <= set(names):
             marks.append(pytest.mark.sampled("store", "style"))

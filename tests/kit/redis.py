@@ -1,4 +1,4 @@
-"""A real Redis for the test run, emptied for each test.
+"""A real Redis, Redis Cluster and Valkey for the test run, emptied for each test.
 
 `HOLDFAST_TEST_REDIS` names another database instead; that database is EMPTIED.
 """
@@ -15,7 +15,7 @@ from redis.crc import key_slot
 
 from holdfast.stores.redis.functions import PREFIX
 from holdfast_jepsen.servers import CannotStart
-from holdfast_jepsen.servers.redis import RedisServer
+from holdfast_jepsen.servers.redis import RedisServer, ValkeyServer
 from holdfast_jepsen.servers.redis_cluster import run_cluster_command, run_redis_cluster
 from kit.requirements import cannot_run
 
@@ -35,6 +35,24 @@ def redis_server() -> Iterator[RedisServer]:
         except (CannotStart, OSError) as error:
             cannot_run("redis", str(error))
         yield server
+
+
+@pytest.fixture(scope="session")
+def valkey_server() -> Iterator[ValkeyServer]:
+    """Yield the Valkey server that the test run shares. The gate does not install it, so mark its tests `release`."""
+    with contextlib.ExitStack() as stack:
+        try:
+            server = stack.enter_context(ValkeyServer())
+        except (CannotStart, OSError) as error:
+            cannot_run("valkey", str(error))
+        yield server
+
+
+@pytest.fixture
+def valkey_url(valkey_server: ValkeyServer) -> str:
+    """Return the URL (`redis://...`) of an empty database of Valkey."""
+    valkey_server.empty()
+    return valkey_server.url
 
 
 @pytest.fixture(scope="session")

@@ -20,6 +20,7 @@ REQUIREMENTS: Final = {
     "mysql_server": "MySQL",
     "mariadb_server": "MariaDB",
     "redis_server": "redis-server",
+    "valkey_server": "valkey-server",
     "external_programs": "another program that is not Python, such as a broker, browser or proxy",
     "package_index": "a package index to install from",
     "root_privileges": "root, for mounts and namespaces",

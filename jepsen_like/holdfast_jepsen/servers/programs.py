@@ -1,4 +1,4 @@
-"""Locates the PostgreSQL and Redis executables.
+"""Locates the PostgreSQL, Redis and Valkey executables.
 
 The search order is: the directory that `tools/install/get_servers.sh` fills in this Python environment, PATH, Debian's PostgreSQL
 directories, and Python packages that bundle a server. `HOLDFAST_TEST_POSTGRES_BIN` names the only directory for PostgreSQL's
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SERVERS: Final = Path(sys.prefix) / "servers"
+VALKEY: Final = Path(sys.prefix) / "lib" / "valkey" / "bin" / "valkey-server"
+"""Where `tools/install/get_valkey.sh` puts Valkey. It is not in `SERVERS`, because its package also has a `redis-server`."""
 
 POSTGRES_BIN: Final = "HOLDFAST_TEST_POSTGRES_BIN"
 

@@ -1,4 +1,4 @@
-"""A real Redis server on a free loopback port, without persistence by default."""
+"""A real Redis or Valkey server on a free loopback port, without persistence by default."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ class RedisServer(TemporaryServer):
                     raise
 
         self._launch(
-            [_binary(), self.directory / "redis.conf", "--port", str(self.port), "--bind", "127.0.0.1", "--save", "",
-             "--appendonly", "no", "--dir", self.directory,
+            [self._find_program(), self.directory / "redis.conf", "--port", str(self.port), "--bind", "127.0.0.1",
+             "--save", "", "--appendonly", "no", "--dir", self.directory,
              "--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "0", *self.settings],
             ping, redis.RedisError,
         )  # fmt: skip
@@ -53,9 +53,18 @@ class RedisServer(TemporaryServer):
     def _initialize(self) -> None:
         (self.directory / "redis.conf").touch()  # a Sentinel does not start without one
 
+    def _find_program(self) -> Path:
+        found = programs.find(*programs.REDIS)
+        if found is None:
+            raise CannotStart("there is no redis-server: tools/install/get_servers.sh gets one")
+        return found
 
-def _binary() -> Path:
-    found = programs.find(*programs.REDIS)
-    if found is None:
-        raise CannotStart("there is no redis-server: tools/install/get_servers.sh gets one")
-    return found
+
+class ValkeyServer(RedisServer):
+    """A temporary Valkey server, which clients reach under a `redis://` address."""
+
+    def _find_program(self) -> Path:
+        found = programs.VALKEY if programs.VALKEY.exists() else programs.find("valkey-server")
+        if found is None:
+            raise CannotStart("there is no valkey-server: tools/install/get_valkey.sh gets one")
+        return found

@@ -85,7 +85,7 @@ def _silence_client(caplog: pytest.LogCaptureFixture) -> None:
 def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'locks.db'}"
-    return request.getfixturevalue("cluster_endpoints")
+    return request.getfixturevalue("redis_url" if request.param == "redis" else "cluster_endpoints")
 
 
 def play_programs(
@@ -131,7 +131,11 @@ def test_stale_worker_in_a_generated_program_never_acts_as_its_successor(host: H
 @pytest.mark.release
 @pytest.mark.parametrize(
     "address",
-    ["sqlite", pytest.param("cluster", marks=pytest.mark.needs("node_processes"))],
+    [
+        "sqlite",
+        pytest.param("redis", marks=pytest.mark.needs("redis_server")),
+        pytest.param("cluster", marks=pytest.mark.needs("node_processes")),
+    ],
     indirect=True,
 )
 @pytest.mark.parametrize("host", Host, ids=lambda host: host.name.lower())

@@ -40,7 +40,7 @@ KINDS_OF_STORE = (
     {"sqlite"},
     {"postgres"},
     {"mysql", "mariadb"},
-    {"redis", "sharded"},
+    {"redis", "sharded", "valkey"},
     {"cluster", "plain"},
 )
 
