@@ -57,6 +57,8 @@ def test_http_or_schemeless_address_selects_cluster(address: str | list[str]) ->
         ("redis://a?fence_floor=9007199254740991", "the highest fencing token seen so far"),
         ("memory://?fence_floor=1&fence_floor=2", "appears twice"),
         ("postgresql://h/n?direct=postgresql://h", "must be host, host:port or host:port/database"),
+        ("postgresql://h/n?prepare=never", "prepare= must be true or false, not 'never'"),
+        ("mysql://h/n?prepare=false", "prepare= applies only to PostgreSQL"),
         ("redis://h?direct=h", "applies only to PostgreSQL behind a pooler"),
     ],
 )

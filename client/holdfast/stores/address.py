@@ -7,8 +7,8 @@ Invariants:
   folder afterwards.
 * A password in an address is never shown.
 * Holdfast's own options are parameters of the address, for every store in the same way: `?fence_floor=41`, for database servers
-  `?max_connections=3`, and for PostgreSQL `?direct=host:port` and `?schema=name`. So they can be given wherever an address can
-  (`--endpoints`, the settings of Celery and Django).
+  `?max_connections=3`, and for PostgreSQL `?direct=host:port`, `?schema=name` and `?prepare=false`. So they can be given
+  wherever an address can (`--endpoints`, the settings of Celery and Django).
 * An address works as a hosting provider prints it, and as an asyncio program gives it to SQLAlchemy. Of several TLS requirements,
   the strictest applies.
 """
@@ -40,6 +40,7 @@ from holdfast.stores.sqlite_paths import (
     make_sqlite_address_absolute,
 )
 from holdfast.stores.store_address import (
+    PREPARE_OPTION,
     SqlEngine,
     SqlUrl,
     StoreAddress,
@@ -82,6 +83,7 @@ _FOREIGN_OPTIONS: Final = {
     r"ssl(mode)?=disabled?|((use)?ssl|tls)=false|ssldisabled=true": "sslmode=disable",
     r"sslcertreqs=(?:cert)?(none|optional|required)": r"ssl_cert_reqs=\1",
     r"channelbinding=(disable|prefer|require)": r"channel_binding=\1",
+    r"prepare=(true|false)": r"prepare=\1",
     r"(requiressl|verifyservercertificate|ssldisabled)=false|allowpublickeyretrieval=true": "",
     r"((auto)?reconnect|pgbouncer|supa|workaround|connectionlimit|pool(timeout)?|uselibpqcompat)=.*": "",
     r"(servertimezone|useunicode|characterencoding|parsetime|family|asyncfallback)=.*": "",
@@ -203,7 +205,10 @@ def _parse_postgres_address(
     if importlib.util.find_spec(driver) is None:
         raise missing_driver_error("postgresql", driver)
     _require_package("sqlalchemy", "sql", shown)
+    may_prepare = _may_prepare(url)
     url, schema = split_postgres_url(f"postgresql+{driver}://{_strip_scheme(url)}")
+    if not may_prepare:
+        url = _add_query_parameter(url, PREPARE_OPTION, "false")
     unpooled = None if direct is None else _parse_pooler_bypass_address(direct)
     return StoreAddress(
         url,
@@ -215,6 +220,13 @@ def _parse_postgres_address(
         engine,
         max_connections=limit,
     )
+
+
+def _may_prepare(url: str) -> bool:
+    _, text = _pop_query_parameter(url, PREPARE_OPTION)
+    if text not in (None, "true", "false"):
+        raise ValueError(f"prepare= must be true or false, not {text!r}")
+    return text != "false"
 
 
 def _parse_mysql_address(url: str, kind: str, fence_floor: int, engine: object) -> StoreAddress:
@@ -262,10 +274,10 @@ def refuse_connection_limit(url: str) -> None:
 
 
 def _refuse_postgres_options(url: str, direct: str | None) -> None:
-    """Raise `ValueError` if the address of another store than PostgreSQL has `?schema=`, or came with `?direct=`."""
-    _, schema = _pop_query_parameter(url, "schema")
-    if schema is not None:
-        raise ValueError("schema= applies only to PostgreSQL; remove it from this address")
+    """Raise `ValueError` if the address of another store than PostgreSQL has one of its options, or came with `?direct=`."""
+    for option in ("schema", PREPARE_OPTION):
+        if _pop_query_parameter(url, option)[1] is not None:
+            raise ValueError(f"{option}= applies only to PostgreSQL; remove it from this address")
     if direct is not None:
         raise ValueError(
             "direct= applies only to PostgreSQL behind a pooler; remove it from this address"
@@ -359,7 +371,7 @@ def split_postgres_url(url: str) -> tuple[str, str | None]:
     Raises:
         ValueError: The schema or the list of hosts is invalid.
     """
-    for option in ("fence_floor", "direct"):
+    for option in ("fence_floor", "direct", PREPARE_OPTION):
         url = _pop_query_parameter(url, option)[0]
     url, schema = _pop_query_parameter(url, "schema")
     return _move_hosts_to_query(url), None if schema is None else check_schema_name(schema)

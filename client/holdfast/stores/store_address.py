@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     from holdfast.stores.capabilities import Capabilities
+
+PREPARE_OPTION: Final = "prepare"
+"""The option that turns prepared statements off on PostgreSQL. `StoreAddress.url` has it only if it is false."""
 
 
 @runtime_checkable

@@ -16,6 +16,7 @@ from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.postgresql import preparing
 from holdfast.stores.sql.runner.database import Database
+from holdfast_ledger import Ledger
 from kit.pgbouncer import PgBouncer
 
 pytestmark = pytest.mark.usefixtures("external_programs")
@@ -151,6 +152,35 @@ def test_engine_decides_whether_statements_may_be_prepared(
     with holdfast.connect_sync(engine, ttl=3600) as hf:
         cycle(hf)
         assert bool(list_prepared(url)) == (threshold is not None)
+
+
+@pytest.mark.parametrize("value", ["false", "off", "0", "true"])
+def test_address_decides_whether_statements_may_be_prepared(start_pooler, postgres_url, value):
+    url = start_pooler().redirect(postgres_url)
+    with holdfast.connect_sync(f"{url}?prepare={value}", ttl=3600) as hf:
+        assert cycle(hf) < cycle(hf)
+        assert bool(list_prepared(url)) == (value == "true")
+
+
+@pytest.mark.parametrize("value", ["false", "true"])
+def test_address_turns_preparing_off_without_a_pooler(open_database, postgres_url, value):
+    database = open_database(f"{postgres_url}?prepare={value}")
+    assert read(database, ONE) == [1]
+    names = read(
+        database, sa.select(sa.column("name")).select_from(sa.table("pg_prepared_statements"))
+    )
+    assert bool(names) == (value == "true")
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_waiter_and_ledger_work_with_an_address_that_turns_preparing_off(postgres_url, driver):
+    url = sa.make_url(f"{postgres_url}?prepare=false").set(drivername=f"postgresql+{driver}")
+    with holdfast.connect_sync(url) as first, holdfast.connect_sync(url) as second:
+        with first.lock("k"):
+            assert not second.acquire_lock("k", wait=0.2)
+        with second.lock("k") as grant, Ledger(url) as ledger:
+            ledger.capture(grant, payment="p", customer="c", amount=5, currency="EUR")
+            assert ledger.net_amount("p") == 5
 
 
 def test_transaction_on_a_server_connection_without_its_statement_takes_effect_once(
@@ -321,6 +351,24 @@ def test_clients_run_their_own_statements_behind_two_poolers_in_a_row(
     for _ in range(2 * preparing.POOLED_PREPARATIONS):
         assert [read(first, ONE), read(second, TWO)] == [[1], [2]]
     assert [read(first, TWO), read(second, ONE)] == [[2], [1]]
+
+
+def test_clients_with_different_calls_keep_their_locks_behind_two_poolers_in_a_row(
+    start_pooler, postgres_url, postgres_server
+):
+    """The clients begin with different statements, which poolers that number them would give the same names."""
+    central = start_pooler(tracks=0)
+    urls = [start_pooler(central).redirect(central.redirect(postgres_url)) for _ in range(2)]
+    log = postgres_server.directory / "log"
+    mismatches = log.read_text().count("bind message supplies")
+    with holdfast.connect_sync(urls[0]) as mailer, holdfast.connect_sync(urls[1]) as shop:
+        send = mailer.once("mails/{number}")(lambda number: f"sent {number}")
+        for number in range(preparing.POOLED_PREPARATIONS + 5):
+            assert send(number) == f"sent {number}"
+            with shop.lock(f"orders/{number}") as grant:
+                assert not mailer.acquire_lock(f"orders/{number}")
+                assert shop.read_lock(f"orders/{number}").holders[0].token == grant.token
+    assert log.read_text().count("bind message supplies") == mismatches
 
 
 def test_client_works_if_a_second_pooler_hides_the_tracking_one(

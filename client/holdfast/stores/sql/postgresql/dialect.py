@@ -35,6 +35,7 @@ from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
 from holdfast.stores.sql.schema.lookups import select_by_index, unindexed
 from holdfast.stores.sql.schema.namespaces import qualify_name
 from holdfast.stores.sql.schema.tables import TABLE_SET, locks, numbers, records, sessions, tokens
+from holdfast.stores.store_address import PREPARE_OPTION
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -111,6 +112,8 @@ class PostgresDialect(Dialect):
         self, address: StoreAddress, enforcer: DeadlineEnforcer, **pool_options: Any
     ) -> Engine:
         url = sa.make_url(address.url)
+        may_prepare = PREPARE_OPTION not in url.query
+        url = url.difference_update_query([PREPARE_OPTION])
         pool_options["enable_from_linting"] = False  # it does not see a join on `xmin`
         try:
             engine = open_postgres(url, _build_arguments(url), enforcer, **pool_options)
@@ -121,7 +124,7 @@ class PostgresDialect(Dialect):
             from holdfast.stores.sql.postgresql import pipeline as libpq_pipeline
 
             if libpq_pipeline.is_supported():
-                libpq_pipeline.enable_pipelines(engine, enforcer)
+                libpq_pipeline.enable_pipelines(engine, enforcer, may_prepare=may_prepare)
         if address.engine is None:
             connect_to_address(engine, enforcer.call_driver)
         else:

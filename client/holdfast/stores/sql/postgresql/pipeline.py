@@ -70,9 +70,9 @@ def is_supported() -> bool:
     return hasattr(select, "poll")
 
 
-def enable_pipelines(engine: Engine, enforcer: DeadlineEnforcer) -> None:
+def enable_pipelines(engine: Engine, enforcer: DeadlineEnforcer, *, may_prepare: bool) -> None:
     """Give each connection of a psycopg engine its pipeline. Call this after `poolers.apply_connection_settings`."""
-    create = partial(LibpqPipeline, switch=preparing.PreparingSwitch())
+    create = partial(LibpqPipeline, switch=preparing.PreparingSwitch(is_on=may_prepare))
     pipeline.enable_pipelines(engine, enforcer, create)
 
     @event.listens_for(engine, "connect")

@@ -90,8 +90,8 @@ _LIST_PROBES: Final = (
 class PreparingSwitch:
     """What the connections of one client have learned about prepared statements. A lost update of a count costs only time."""
 
-    def __init__(self) -> None:
-        self.is_on = True
+    def __init__(self, *, is_on: bool = True) -> None:
+        self.is_on = is_on
         self._due: dict[str, int] = {}
         """How many further uses of each statement get a preparation behind a pooler, whichever connection sends them."""
         self._backoffs: dict[str, int] = {}

@@ -465,7 +465,7 @@ class Database:
                 raise Refusal(
                     Code.BAD_REQUEST,
                     f"the address {self._shown} is invalid: {describe_driver_error(error)}; its options are schema, direct, "
-                    "fence_floor, max_connections and libpq's connection parameters",
+                    "prepare, fence_floor, max_connections and libpq's connection parameters",
                 ) from error
             if refusal := self.dialect.explain_refused_parameter(error, self.engine.url):
                 message = f"{self._shown} cannot be used: {refusal}"
