@@ -36,6 +36,7 @@ MODULES: Final = (
     "holdfast.client",
     "holdfast.contrib.celery",
     "holdfast.contrib.django",
+    "holdfast.contrib.mutex",
     "holdfast.contrib.prometheus",
     "holdfast.contrib.starlette",
     "holdfast.fencing",

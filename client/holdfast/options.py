@@ -10,7 +10,7 @@ import inspect
 import math
 from dataclasses import fields, replace
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeAlias, TypedDict, TypeVar
 
 from holdfast import wire
 from holdfast.protocol import bodies
@@ -36,7 +36,7 @@ C = TypeVar("C", bound="Callable[..., object]")
 WAIT_OPTIONS_CACHE_SIZE: Final = 64
 """The number of cached option objects for locks that set only `wait`."""
 WAIT_CACHED_MAX: Final = 1000
-"""The smallest `wait` whose options are not cached, so that each caller is warned that the value looks like milliseconds."""
+"""The smallest `wait` whose options are not cached. Long waits are rare, and often computed anew for each call."""
 
 
 class Inherited(Enum):
@@ -238,9 +238,10 @@ class BorrowingOptions(LockOptions):
 _OPTION_NAMES: Final = tuple(each.name for each in fields(LockOptions))
 _DURATIONS: Final = ("wait", "ttl", "max_hold", "progress_within", "delay")
 _CALLBACKS: Final = ("on_at_risk", "on_lost")
+_MUTEX_HINT: Final = "holdfast.contrib.mutex.Mutex has the interface of threading.Lock"
 _OPTION_HINTS: Final = {
     "timeout": "max_hold for how long it may be held, wait for how long to wait for it",
-    "blocking": "wait=0 not to wait for it",
+    "blocking": f"wait=0 not to wait for it. {_MUTEX_HINT}",
     "blocking_timeout": "wait for how long to wait for it",
 }
 """The equivalents to suggest for option names of redis-py and `threading` locks."""
@@ -285,8 +286,20 @@ def override_wait(options: LockOptions, wait: Duration | Inherited | None) -> Lo
     """Return the options for one acquire with its own `wait`. Raise `ValueError` if that is invalid."""
     if wait is Inherited.FROM_LOCK:
         return options
+    if wait is True or wait is False:
+        raise ValueError(
+            f"wait must be a number of seconds, 0 or more, or None for no limit; not {wait}. {_MUTEX_HINT}"
+        )
     given: Any = wait  # `__post_init__` converts it to seconds
     return replace(options, wait=given)
+
+
+def refuse_acquire_arguments(arguments: tuple[object, ...], keywords: dict[str, Any]) -> NoReturn:
+    """Raise `TypeError` for the arguments of a lock's `acquire` beyond `wait`, which usually are those of `threading.Lock`."""
+    given = ", ".join([*map(repr, arguments), *(f"{name}=" for name in keywords)])
+    raise TypeError(
+        f"acquire takes only wait, and raises NotAcquired instead of returning False; it also got {given}. {_MUTEX_HINT}"
+    )
 
 
 def manual_lock_options(wait: Duration | None, max_hold: Duration | None) -> LockOptions:

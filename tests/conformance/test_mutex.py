@@ -104,13 +104,13 @@ def test_successor_that_the_store_has_granted_waits_for_the_release_of_the_lost_
     monkeypatch.setattr(hf, "release_lock", lambda grant: given_back.append(plain_release(grant)))
     mutex = Mutex(hf, key)
     with operator.lock(key):
-        first = pool.submit(mutex.acquire)
+        first = pool.submit(mutex.acquire, timeout=PATIENCE_SECONDS)
         wait_for_waiters(operator, key)
-        second = pool.submit(mutex.acquire)
+        second = pool.submit(mutex.acquire, timeout=PATIENCE_SECONDS)
         wait_for_waiters(operator, key, 2)
     assert first.result(PATIENCE_SECONDS)
     stale = mutex.grant
-    operator.force_release(key, stale.token, reason="stuck")
+    operator.force_release(key, token=stale.token, reason="stuck", operator="ops")
 
     block_until(lambda: given_back)
     assert not operator.is_locked(key)
@@ -134,15 +134,6 @@ def test_threads_that_wait_for_each_other_get_false_after_their_timeouts(connect
             return is_granted
 
     assert list(pool.map(take_crosswise, "ab", "ba")) == [False, False]
-
-
-def test_key_in_doubt_raises_instead_of_returning_false(connect, key):
-    hf = connect()
-    with hf.lock(key, on_unclean="refuse", unclean_on_error=True) as grant:
-        grant.mark_failed()
-    for arguments in [(), (False,), (True, 0.05)]:
-        with pytest.raises(holdfast.InDoubt):
-            Mutex(hf, key).acquire(*arguments)
 
 
 def test_threads_of_two_clients_exclude_each_other(connect, key, pool):

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guide" / "frameworks.md"
-RECIPES = {"APScheduler", "FastAPI", "Streaming"}
-"""The headings of the programs that test_recipes.py and test_web_views.py run."""
+RECIPES = {"APScheduler", "FastAPI", "Streaming", "dogpile.cache"}
+"""The headings of the programs that test_recipes.py, test_web_views.py and test_dogpile.py run."""
 (SHARED,) = re.findall(
     r"^def read_outcome\(.*?(?=^def book\()",
     PAGE.with_name("payments.md").read_text(),

@@ -17,6 +17,7 @@ FRAMEWORKS = {"celery", "django", "starlette", "fastapi", "prometheus_client"}
         ("holdfast", set()),
         ("holdfast.contrib", set()),
         ("holdfast.contrib.leading", set()),
+        ("holdfast.contrib.mutex", set()),
         ("holdfast.fencing", set()),
         ("holdfast_ledger", set()),
         ("holdfast.contrib.celery", {"celery"}),

@@ -6,12 +6,12 @@ A thread cannot be cancelled. If the lock is lost, `on_lost` is called, `grant.r
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, Never, Protocol, TypeVar
 
 from holdfast.blocking.calling_task import acts_for_task
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
 from holdfast.lock import Lock, LockEntry, SharableLock
-from holdfast.options import Inherited, override_wait
+from holdfast.options import Inherited, override_wait, refuse_acquire_arguments
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
 
@@ -55,8 +55,15 @@ class BlockingLock(SharableLock, Generic[G]):
 
     @acts_for_task
     @share_docstring(Lock.acquire)
-    def acquire(self, wait: Duration | Inherited | None = Inherited.FROM_LOCK) -> G:
+    def acquire(
+        self,
+        wait: Duration | Inherited | None = Inherited.FROM_LOCK,
+        *refused: Never,
+        **refused_keywords: Never,
+    ) -> G:
         """Acquire the lock without a `with` block, and return its grant."""
+        if refused or refused_keywords:
+            refuse_acquire_arguments(refused, refused_keywords)
         try:
             options = override_wait(self._options, wait)
             return self.__enter__(self._list_entry(is_block=False), options)

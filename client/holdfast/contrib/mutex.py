@@ -1,0 +1,210 @@
+"""An adapter for libraries that expect a `threading.Lock`.
+
+`release()` takes no handle, and any thread may call it. So it is unambiguous only while a mutex has one acquire at a time:
+
+    time 0   thread A acquires the mutex, and stalls until its lock is lost
+    time 1   the store grants the key to thread B. If B went ahead, A's `release()` would free B's lock
+    time 2   so B gives the key back, and asks again once A has released the mutex
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, Unpack
+
+from holdfast.blocking import BlockingGrant, BlockingLock, Client
+from holdfast.errors import Deadlock, NotAcquired
+from holdfast.options import HoldKeywords
+from holdfast.runtime.clock import BootClock
+from holdfast.wire import Code
+
+__all__ = ["Mutex"]
+
+WAIT_SECONDS_MAX: Final = 86_400.0
+"""The longest wait of one request. It is finite, because the client refuses an endless wait for a key that its thread acquired."""
+CYCLE_PAUSE_SECONDS: Final = 0.2
+"""The pause before a request is repeated that a cluster has refused as a deadlock."""
+
+_REFUSED_OPTIONS: Final = {
+    "wait": "pass timeout= to acquire",
+    "reentrant": "like threading.Lock, it cannot be entered again",
+    "transaction": "it ends with release(); use hf.lock for a lock that lasts until a commit",
+    "mode": "it is exclusive; use hf.shared for readers",
+    "limit": "it is exclusive; use hf.semaphore for permits",
+}
+_HELD_CODES: Final = (Code.HELD, Code.WAIT_TIMEOUT)
+"""The codes of `NotAcquired` which mean that somebody has the lock, and not that its key is closed."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Acquired:
+    """An acquire of a mutex. Each has a lock object of its own, whose release can therefore mean no other."""
+
+    lock: BlockingLock[BlockingGrant]
+    grant: BlockingGrant
+
+
+class _Slot:
+    """The place for the one unreleased acquire of a mutex."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._acquired: _Acquired | None = None
+
+    def peek(self) -> _Acquired | None:
+        return self._acquired
+
+    def wait_until_empty(self, seconds: float) -> bool:
+        with self._changed:
+            return self._changed.wait_for(lambda: self._acquired is None, seconds)
+
+    def put_if_empty(self, acquired: _Acquired) -> bool:
+        with self._changed:
+            if self._acquired is not None:
+                return False
+            self._acquired = acquired
+            return True
+
+    def take(self) -> _Acquired:
+        with self._changed:
+            acquired, self._acquired = self._acquired, None
+            self._changed.notify_all()
+        if acquired is None:
+            raise RuntimeError("the mutex cannot be released, because it is not acquired")
+        return acquired
+
+
+class Mutex:
+    """An exclusive lock on one key, with the interface of `threading.Lock`.
+
+    Any thread may release it, and the thread that acquired it may wait for it again. Until an acquire is released, the same
+    object admits no other, even if its lock is lost. As with `threading.Lock`, threads that wait for each other wait for ever.
+
+    Args:
+        client: A client from `connect_sync`.
+        key: The key of the lock.
+        **options: The options of `Client.lock`, such as `max_hold` and `on_lost`. These do not apply: `wait`, `reentrant`,
+            `transaction`, `mode` and `limit`.
+
+    Raises:
+        TypeError: `client` is asynchronous, `key` is no text, or an option does not apply.
+        ValueError: The key or an option is invalid.
+    """
+
+    def __init__(self, client: Client, key: str, **options: Unpack[HoldKeywords]) -> None:
+        for name, remedy in _REFUSED_OPTIONS.items():
+            if name in options:
+                raise TypeError(f"a Mutex has no option {name!r}: {remedy}")
+        if not isinstance(key, str):
+            raise TypeError(f"a Mutex takes one key as text, not {type(key).__name__}")
+        self._create_lock = partial(client.lock, key, **options)
+        if not isinstance(self._create_lock(), BlockingLock):
+            raise TypeError("a Mutex blocks its thread, so it needs a client from connect_sync")
+        self._client = client
+        self._key = key
+        self._slots: dict[int, _Slot] = {}
+
+    @property
+    def _slot(self) -> _Slot:
+        """The slot of this process. A forked child does not inherit its parent's lock, but waits for it at the store."""
+        pid = os.getpid()
+        return self._slots.get(pid) or self._slots.setdefault(pid, _Slot())
+
+    @property
+    def grant(self) -> BlockingGrant | None:
+        """The grant of the unreleased acquire, with its `fence` and `is_lost`, or None if there is none."""
+        acquired = self._slot.peek()
+        return None if acquired is None else acquired.grant
+
+    def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
+        """Acquire the lock.
+
+        Args:
+            blocking: Whether to wait while somebody else has the lock.
+            timeout: The longest wait in seconds. -1 and None wait without limit.
+
+        Returns:
+            False only if somebody else has the lock. A blocking acquire without a timeout never returns False.
+
+        Raises:
+            NotAcquired: The key is closed, or a wait without limit could never end, because the caller's own block holds the key.
+            HoldfastError: The store cannot be reached, or has refused the request.
+            ValueError: `timeout` is negative, or is given although `blocking` is false.
+        """
+        wait = _choose_wait(blocking, timeout)
+        try:
+            self._acquire_until(BootClock.now() + wait)
+        except NotAcquired as refusal:
+            if wait == math.inf or refusal.code not in _HELD_CODES:
+                raise
+            return False
+        return True
+
+    def release(self) -> None:
+        """Release the lock, from any thread. Afterwards the mutex can be acquired again, whatever this call raises.
+
+        Raises:
+            LockLost: The lock was lost while it was held.
+            RuntimeError: The mutex is not acquired.
+        """
+        self._slot.take().lock.release()
+
+    def locked(self) -> bool:
+        """Return whether anybody has the lock, in any process. Unless this mutex is acquired, that asks the store."""
+        return self._slot.peek() is not None or self._client.is_locked(self._key)
+
+    def __enter__(self) -> BlockingGrant:
+        """Wait for the lock without limit, and return its grant."""
+        return self._acquire_until(math.inf).grant
+
+    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
+        """Release the lock. A loss raises `LockLost`, unless the block has raised another exception."""
+        self._slot.take().lock.__exit__(exc_type, exc, tb)
+
+    def _acquire_until(self, deadline: float) -> _Acquired:
+        """Acquire the lock by `deadline`, or raise `NotAcquired`."""
+        while True:
+            try:
+                if (acquired := self._try_acquire(deadline)) is not None:
+                    return acquired
+            except Deadlock:
+                # A cycle of threads proves nothing here: another thread may release one of its locks, or a timeout may end it.
+                time.sleep(min(CYCLE_PAUSE_SECONDS, _limit_wait(deadline)))
+            except NotAcquired as refusal:
+                if refusal.code != Code.WAIT_TIMEOUT:
+                    raise
+            if BootClock.now() >= deadline:
+                raise NotAcquired("the mutex is held", keys=(self._key,), code=Code.WAIT_TIMEOUT)
+
+    def _try_acquire(self, deadline: float) -> _Acquired | None:
+        """Make at most one request to the store. Return None if an earlier acquire of this mutex is not released."""
+        slot = self._slot
+        if not slot.wait_until_empty(_limit_wait(deadline)):
+            return None
+        lock = self._create_lock()
+        acquired = _Acquired(lock, lock.acquire(wait=_limit_wait(deadline)))
+        if slot.put_if_empty(acquired):
+            return acquired
+        self._client.release_lock(acquired.grant)
+        return None
+
+
+def _choose_wait(blocking: bool, timeout: float | None) -> float:
+    """Return the seconds that the arguments of `threading.Lock.acquire` allow to wait."""
+    if timeout is None or timeout == -1:
+        return math.inf if blocking else 0.0
+    if not blocking:
+        raise ValueError(f"a call with blocking=False takes no timeout, but has {timeout!r}")
+    if not timeout >= 0:
+        raise ValueError(f"timeout must be 0 or more seconds, or -1 for no limit; not {timeout!r}")
+    return timeout
+
+
+def _limit_wait(deadline: float) -> float:
+    """Return the seconds for one wait that must end by `deadline`."""
+    return min(max(deadline - BootClock.now(), 0.0), WAIT_SECONDS_MAX)
