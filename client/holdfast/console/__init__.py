@@ -1,5 +1,8 @@
 """The web console, served at `/ui/` on every node as an ordinary client of the HTTP API.
 
+For a SQL or Redis store, `holdfast ui` serves the same files (`cli/store_console/`), and `store.js` tells the page what exists.
+A sentence about nodes, sessions or the history must then be absent, and on Redis also one about closed keys.
+
 The files contain no cluster data and need no credential. The page runs only its own scripts, calls only its own node
 and cannot be framed. `static/` holds the sources, with no build step; start at `main.js`. The vendored `preact.mjs` (13
 KB, MIT licence) updates only the changed parts of the page, which preserves focus and typed text.

@@ -1,45 +1,58 @@
 // Operator actions, with the texts of their confirmation dialogs. Each action identifies a hold by its token,
 // so a retry never affects the next holder.
-import { callApi } from "./api.js";
+import { callApi, hasRecords } from "./api.js";
 import { code } from "./elements.js";
 import { key } from "./components.js";
-import { pluralize, formatOwner } from "./format.js";
+import { count, pluralize, formatOwner } from "./format.js";
+import { store } from "./store.js";
 
 const STALE_WRITES_WARNING =
   "This does not stop the old holder's writes. Only the system that it writes to can, by rejecting stale fencing tokens. If yours does not check them, stop the old process first.";
+const PERMIT_WARNING = "This does not stop the old holder's work, so the limit is exceeded until that work ends.";
 
-// An action is { heading, will: [effects], cannot: [caveats], verb, run(reason, operator, report, values, signal) => [results] }.
+// An action is { heading, will: [effects], cannot: [caveats], verb, run(reason, operator, report, values, signal, noChange) => [results] }.
+// `noChange` is the sentence for a try without an effect.
 // Optional: `label` of the button that opens it, further `fields` whose `values` go to `run`, an `example` of a reason,
 // a `preview` of what it changes, `canStop` if `run` obeys `signal`, and `done()`, which is called after `run`.
 export function forceRelease(lock, holder) {
   const name = formatOwner(holder);
-  const next = lock.waiters[0];
-  const all = holder.limit === null && holder.mode === "shared" && lock.holders.length > 1;
+  const isPermit = holder.limit !== null;
   return {
     label: "End this hold by force…",
     heading: ["End the hold of ", key(lock.key), " by force"],
     will: [
-      all
-        ? `All ${pluralize(lock.holder_count ?? lock.holders.length, "shared hold")} of this lock end now, because they share one fence.`
-        : `The hold of ${name} (token ${holder.token}) ends now.`,
-      next
-        ? `${formatOwner(next)} is next and gets the lock, unless the old holder set on_unclean to close the key.`
-        : "The lock is free, unless the old holder set on_unclean to close the key.",
-      "If the hold is an attempt of once(), the attempt's key is left in doubt.",
+      describeEnding(lock, holder),
+      describeSuccession(lock, isPermit),
+      hasRecords ? "If the hold is an attempt of once(), the attempt's key is left in doubt." : null,
       `${name} is notified at its next lease renewal.`,
-    ],
-    cannot: [STALE_WRITES_WARNING],
+      store ? "If it runs Holdfast 0.5.0 or older, it loses all its locks." : null,
+    ].filter(Boolean),
+    cannot: [isPermit ? PERMIT_WARNING : STALE_WRITES_WARNING],
     verb: "End the hold",
     run: async (reason, operator) => {
       const { floor } = await callApi("locks/force-release", { key: lock.key, token: holder.token, reason, operator });
-      return describeRelease(floor);
+      return ["The hold has ended.", ...(isPermit ? [] : [describeFloor(floor, holder)])];
     },
   };
 }
 
-const describeRelease = (floor) => [
-  "The hold has ended.",
-  ["The system that the old holder writes to has to refuse every fence below ", code(floor), ". For a Holdfast payment ledger, run ", code("holdfast force --ledger"), "; the next holder's first write has the same effect."],
+function describeEnding(lock, holder) {
+  const own = `The hold of ${formatOwner(holder)} (token ${holder.token}) ends now.`;
+  if (holder.mode !== "shared" || holder.limit !== null) return own;
+  const readers = lock.holder_count ?? lock.holders.length;
+  return `${own} So do all other shared holds of this lock (${count(readers - 1)} at the last update), because they share one fence.`;
+}
+
+function describeSuccession({ waiters: [next] }, isPermit) {
+  const unless = store ? "" : ", unless the old holder set on_unclean to close the key";
+  if (!next) return `${isPermit ? "Its permit" : "The lock"} is free${unless}.`;
+  return `${formatOwner(next)} is next${next.keys.length > 1 ? "" : " and gets the lock"}${unless}.`;
+}
+
+// Without --token, the command would end the hold of the successor.
+const describeFloor = (floor, { token }) => [
+  "The system that the old holder writes to has to refuse every fence below ", code(floor), ". For a Holdfast payment ledger, run ", code("holdfast force"),
+  " with ", code(`--token ${token}`), " and ", code("--ledger"), "; the next holder's first write has the same effect.",
 ];
 
 export function endHolds(session) {

@@ -1,10 +1,10 @@
 // The banner for verification periods, in which a key without a record may still have been paid.
 import { ApiError, readLocal } from "./api.js";
 import { code, li, p, span, strong, ul } from "./elements.js";
-import { key, notice, person } from "./components.js";
+import { command, key, notice, person } from "./components.js";
 import { count, duration } from "./format.js";
 
-const CAUSES = { restore: "after a restore", import: "after an import", operator: "started", replaced: "refused since a client reported another cluster" };
+const CAUSES = { restore: "after a restore", failover: "after a failover", missing_tables: "after a loss of tables", import: "after an import", operator: "started", replaced: "refused since a client reported another cluster" };
 const LISTED_MAX = 5;
 const FOUNDER = "holdfast found"; // the operator of a new cluster's first period
 
@@ -37,7 +37,7 @@ export function verificationNotice(periods) {
     "wait",
     p(strong("Verification period: records may be missing. "), "Functions with ", code("verify=True"), " ask the provider before a first attempt. Others may repeat work that was done."),
     list,
-    p(strong("Do: "), "hold back old messages for those other functions. When no old message can return, end the period with ", code("holdfast verification end"), "."),
+    p(strong("Do: "), "hold back old messages for those other functions. When no old message can return, end the period with ", command("verification end"), "."),
   );
 }
 

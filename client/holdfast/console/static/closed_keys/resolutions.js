@@ -116,7 +116,10 @@ async function sendIfUnchanged(closed, body, onSend) {
   const { resolved } = await sendConditional({ key: closed.key, token: closed.token, ...body }, listConditions(closed));
   if (!resolved) return (await findChange()) || { kind: "changed", why: "it was resolved or acquired just now" };
   if (body.result === undefined || !willBook(closed)) return { kind: "resolved" };
-  return hasDecision((await read()).closed, body.result) ? { kind: "resolved", awaitsBooking: true } : { kind: "finished", why: NOT_AWAITING };
+  const after = await read().catch((problem) => {
+    throw new NoResponseError(problem.message, { cause: problem }); // the key was changed, so this is no refusal
+  });
+  return hasDecision(after.closed, body.result) ? { kind: "resolved", awaitsBooking: true } : { kind: "finished", why: NOT_AWAITING };
 }
 
 // The conditions that describe `closed`, the strongest first. `pending` needs format level 12, and `recorded` level 11.
@@ -151,10 +154,10 @@ const resolveOne = (decision, closed) => ({
     ? div(stateBadge(closed), paymentLine(closed.payment), losses([closed]))
     : hasResult(closed) ? div(p(`This result is ${decision.loss}:`), clientText(closed.result)) : null,
   ...(hasOutcome(closed) ? { fields: [...decision.fields([closed]), { ...DISCARD_FIELD, required: true, words: "Discard the recorded outcome without running book. I have corrected my books" }] } : {}),
-  run: async (reason, operator, _, values) => {
+  run: async (reason, operator, _, values, _signal, noChange) => {
     const body = { reason, operator, ...decision.toBody(values) };
     const { kind, why, awaitsBooking } = await sendIfUnchanged(closed, body);
-    if (kind === "changed") return [`The key has changed in the meantime: ${why}. Nothing was changed.`];
+    if (kind === "changed") return [`The key has changed in the meantime: ${why}. ${noChange}.`];
     if (kind === "finished") return [`The payment is not waiting for book: ${why}.`];
     if (kind === "already") return ["The key has this result already."];
     return awaitsBooking ? ["Your decision is recorded.", prose(WILL_BOOK)] : [decision.outcome, ...warnAboutResult(body)];

@@ -5,10 +5,12 @@ import { getClosureCause } from "./lock_holds.js";
 import { assessLease } from "../leases.js";
 import { ENDINGS } from "./lock_timeline.js";
 import { pluralize, duration, list, formatOwner } from "../format.js";
+import { store } from "../store.js";
 
 const MUCH_LONGER = 10; // times the usual hold
 const USUAL_HOLDS_MIN = 3;
 const LONG_MS = 5000;
+const STOP_OR_FORCE = "stop it: the lock is free when its lease ends. End the hold by force only if you cannot reach the process.";
 const RECONCILE = "holdfast reconcile, run with the module of the key's once() function,";
 
 // Return { tone, headline, advice: [sentences], action, cause }. The optional `action` selects a button,
@@ -26,9 +28,11 @@ export function diagnoseLock(lock, chain, usualMs, passed) {
 
 // Describe a lock from stale data.
 export function describeStaleLock({ holders: [holder] }) {
+  const name = holder ? formatOwner(holder) : "Nobody";
+  if (store) return { tone: "quiet", headline: `${name} held this lock at the last update.`, advice: [] };
   return {
     tone: "quiet",
-    headline: `${holder ? formatOwner(holder) : "Nobody"} held this lock at the node's last contact with the cluster.`,
+    headline: `${name} held this lock at the node's last contact with the cluster.`,
     advice: ["If the other nodes have a quorum, they have newer data. Without a quorum, no lock is granted and no lease expires."],
   };
 }
@@ -96,13 +100,17 @@ const describeUnfinished = ({ token, ended, failed }) => ({
   isFree: true,
 });
 
-const describeFree = ({ queue_length: waiting }) =>
+const describeFree = ({ queue_length: waiting, waiters: [first] }) =>
   waiting === 0
     ? { tone: "good", headline: "Free. Nobody holds it, and nobody waits for it.", advice: [], isFree: true }
     : {
         tone: "wait",
         headline: `Nobody holds it, and ${pluralize(waiting, "request waits", "requests wait")}.`,
-        advice: ["The first waiter needs several locks at once. Check the other locks in its row below."],
+        advice: [
+          store && first?.keys.length === 1
+            ? "The first waiter has not taken the lock yet. If its process is gone, it leaves the queue when its wait or its lease ends."
+            : "The first waiter needs several locks at once. Check the other locks in its row below.",
+        ],
       };
 
 const describeCycle = ({ links }) => ({
@@ -125,7 +133,7 @@ function describeSilent(holder, lease, lock, passed) {
       "Its process is frozen, cut off or dead, or it never renews.",
       left > 0
         ? `Nothing has to be done: without a renewal the lease ends in ${duration(left)}${next ? `, and ${formatOwner(next)} is next` : ""}.`
-        : "Its lease has ended. The cluster frees the lock as soon as it has a leader.",
+        : `Its lease has ended${store ? ", unless it was renewed after the last update" : ". The cluster frees the lock as soon as it has a leader"}.`,
     ],
     action: "force",
   };
@@ -165,7 +173,7 @@ function describeAlive(holder, lock, usualMs, passed, lease) {
       headline,
       advice: [
         `${renewed} Holds of this lock usually last ${duration(usualMs)}: its work may hang.`,
-        "Look at that process first. If it cannot be helped, stop it: the lock is free when its lease ends. End the hold by force only if you cannot reach the process.",
+        `Look at that process first. If it cannot be helped, ${STOP_OR_FORCE}`,
       ],
       action: "force",
     };
@@ -175,6 +183,7 @@ function describeAlive(holder, lock, usualMs, passed, lease) {
     advice: [
       `${renewed} ${lock.queue_length > 0 ? `${pluralize(lock.queue_length, "request waits", "requests wait")} for it.` : "Nobody waits."}`,
       ...(usualMs === null ? [] : [`Holds of this lock usually last ${duration(usualMs)}.`]),
+      ...(store && lock.queue_length > 0 ? [`A process whose work hangs still renews its lease. If this one hangs, ${STOP_OR_FORCE}`] : []),
     ],
     action: "force",
   };
