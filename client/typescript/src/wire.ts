@@ -22,6 +22,7 @@ export interface Holder {
   held_ms: number;
   remaining_ms: number;
   redis?: boolean;
+  ttl_ms?: number;
 }
 
 export interface ClosedKey {

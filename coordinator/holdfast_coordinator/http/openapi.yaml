@@ -2249,6 +2249,7 @@ components:
         held_ms: {$ref: '#/components/schemas/Milliseconds'}
         remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
         redis: {type: boolean, x-extensible-enum: [true], description: 'Present for a key of the Redis port, whose `session_ref` names no session.'}
+        ttl_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The length of the lease, in a read of a SQL or Redis store.'}
     Waiter:
       description: A waiting acquire request in an API response.
       type: object
