@@ -11,6 +11,7 @@ Parts:
     stores      cycles on PostgreSQL, MySQL, SQLite and Redis beside a plain lock there;
                 a hot key on a cluster beside etcd's lock
     poolers     the same cycles on PostgreSQL behind two versions of PgBouncer
+    semaphores  cycles of a semaphore on Redis, beside the package py-redis-semaphore
     production  prefix rights, a quota and TLS, relative to the default settings
     once        `once` with a million records on disk, relative to a plain lock cycle
     payments    `payment` and `once` on a cluster and on PostgreSQL, and `once` on MySQL and MariaDB, beside a DBOS workflow
@@ -35,7 +36,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import report
-from drivers import stores, typescript, wrk
+from drivers import semaphores, stores, typescript, wrk
 from measuring import FOLDER, answer, parser
 from peers import (
     PACKAGES,
@@ -65,6 +66,12 @@ PROCESSES_16: Final = Shape("16 processes", 16, 1)
 ONE_KEY: Final = Shape("8 processes on one key", 8, 1)
 STORE_SHAPES: Final = {SHAPES["single"]: "", PROCESSES_8: "", ONE_KEY: "-hot"}
 """The shapes of the parts `stores` and `poolers`, and the suffix of the names of their clients."""
+SEMAPHORE_SHAPES: Final = {
+    Shape(f"1 process, {semaphores.AMPLE_PERMITS} permits", 1, 1): "",
+    Shape(f"8 processes, {semaphores.AMPLE_PERMITS} permits", 8, 1): "",
+    Shape(f"8 processes, {semaphores.SCARCE_PERMITS} permits", 8, 1): "-scarce",
+}
+"""The shapes of the part `semaphores`, and the suffix of the names of their clients."""
 ARRIVALS_PER_SECOND: Final = 400
 """The rate of the latency part: under half of what the slowest contender can do."""
 PROCESSES_BY_RATE: Final = {
@@ -233,6 +240,24 @@ async def measure_poolers(run: Run) -> None:
         await compare_with_plain_lock(run, server, f"PgBouncer {server.version()}", peer)
 
 
+async def measure_semaphores(run: Run) -> None:
+    for module in ("redis_semaphore", "hiredis"):
+        if importlib.util.find_spec(module) is None:
+            raise SystemExit(f"the module {module} is not installed; {PACKAGES}")
+    server = await run.start(redis_server.Server(durable=False))
+    run.result["versions"] |= {
+        "Holdfast": holdfast.__version__,
+        "py-redis-semaphore": importlib.metadata.version("py-redis-semaphore"),
+        "redis-py": importlib.metadata.version("redis"),
+    }
+    for shape, suffix in SEMAPHORE_SHAPES.items():
+        contenders = {
+            "holdfast": connect(f"semaphore{suffix}", server, shape),
+            "peer": connect(f"peer-semaphore{suffix}", server, shape),
+        }
+        await run.compare(shape.title, contenders, 9, 1)
+
+
 async def measure_production(run: Run) -> None:
     servers = {
         "default": await run.start_holdfast(),
@@ -397,6 +422,7 @@ PARTS: Final = {
     "shapes": measure_shapes,
     "stores": measure_stores,
     "poolers": measure_poolers,
+    "semaphores": measure_semaphores,
     "production": measure_production,
     "once": measure_once,
     "payments": measure_payments,

@@ -244,6 +244,12 @@ def render_poolers(part: Part) -> str:
     return render_pairs(part, ["pooler and workers", "peer", "Holdfast"], "peer", "holdfast")
 
 
+def render_semaphores(part: Part) -> str:
+    return render_pairs(
+        part, ["workers and limit", "py-redis-semaphore", "Holdfast"], "peer", "holdfast"
+    )
+
+
 def render_typescript(part: Part) -> str:
     rows = [
         [
@@ -384,6 +390,7 @@ RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "sustained": render_sustained,
     "stores": render_stores,
     "poolers": render_poolers,
+    "semaphores": render_semaphores,
     "production": render_production,
     "once": render_once,
     "payments": render_payments,

@@ -16,7 +16,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any, Final
 
-from drivers import stores
+from drivers import semaphores, stores
 
 Cycle = Callable[[str], float]
 AsyncCycle = Callable[[str], Awaitable[object]]
@@ -231,6 +231,13 @@ CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "plain-hot": ("time", partial(stores.connect_plain, is_hot=True)),
     "plain-unprepared": ("time", partial(stores.connect_plain, prepares=False)),
     "plain-unprepared-hot": ("time", partial(stores.connect_plain, is_hot=True, prepares=False)),
+    "semaphore": ("holdfast.blocking.client", semaphores.connect_holdfast),
+    "semaphore-scarce": (
+        "holdfast.blocking.client",
+        partial(semaphores.connect_holdfast, is_scarce=True),
+    ),
+    "peer-semaphore": ("redis_semaphore", semaphores.connect_peer),
+    "peer-semaphore-scarce": ("redis_semaphore", partial(semaphores.connect_peer, is_scarce=True)),
     "etcd-hot": ("peers.etcd_client", stores.connect_etcd_lock),
     "dbos": ("dbos", connect_dbos),
     "holdfast-async": ("holdfast", connect_holdfast_async),
