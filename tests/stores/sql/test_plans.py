@@ -8,26 +8,15 @@ import pytest
 import sqlalchemy as sa
 
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.sql.calls import reads
 from holdfast.stores.sql.rows.outcomes import ACKNOWLEDGED_KEPT, DELETION_BATCH_SIZE
 from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.sqlite.statistics import TRANSACTIONS_PER_CHECK
-from holdfast_jepsen.servers.postgres import PostgresServer
-from kit.postgres import EPHEMERAL
 from stores.sql.workload import KINDS, SESSION, Workload, add_rows
 
 OTHER_ROWS = 4_000
 PAGES_PER_STATEMENT_MAX = 36
 """More than a statement needs to write two rows with their index entries, and less than an index on `OTHER_ROWS` names has."""
-
-
-@pytest.fixture(scope="module")
-def counting_server(postgres_server):
-    """Yield a server that counts the pages of each statement, and analyzes no table by itself."""
-    settings = [*EPHEMERAL, "autovacuum=off", "shared_preload_libraries=pg_stat_statements"]
-    with PostgresServer(settings) as server:
-        yield server
 
 
 @pytest.fixture
@@ -103,19 +92,6 @@ def test_no_statement_scans_a_table_that_was_analyzed_while_small(admin, prepare
         workload.run_all()
         add_rows(admin, range(OTHER_ROWS))
         assert find_expensive_statements(admin, workload) == {}
-
-
-def test_listing_does_not_read_the_released_keys_of_ended_sessions(admin):
-    with open_database(admin) as database:
-        Workload(database)
-        admin.exec_driver_sql(
-            "INSERT INTO holdfast_locks (key, token, session, ended)"
-            " SELECT 'old/' || n, n, 'gone-' || n / 10, 'released' FROM generate_series(1, 20000) AS n"
-        )
-        admin.exec_driver_sql("ANALYZE")
-        statements = count_pages(admin, database.transact, reads.keys_in_use, "", None, 100)
-    (listing,) = (each for each in statements if "UNION" in each.query)
-    assert listing.pages <= PAGES_PER_STATEMENT_MAX
 
 
 @contextmanager

@@ -23,6 +23,7 @@ from holdfast.stores.sql.rows.access import has_table, require_table
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
+from holdfast.stores.sql.schema.key_walk import build_page_start
 from holdfast.stores.sql.schema.statements import LIVE_WAITERS
 from holdfast.stores.sql.schema.tables import locks, queue
 from holdfast.table.once import portable_records, verification
@@ -77,7 +78,7 @@ def export_records(connection: Connection, query: RecordsQuery) -> RecordPageVie
 def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> list[str]:
     """Return the keys of `table` for one export page, plus one more key if another page follows."""
     prefix, after, limit = query
-    start = once_rows.build_page_start(table.c.key, prefix, after)
+    start = build_page_start(table.c.key, prefix, after)
     listing = sa.select(table.c.key).where(start).order_by(table.c.key).limit(limit + 1)
     return [key for key in connection.execute(listing).scalars().all() if key.startswith(prefix)]
 

@@ -18,8 +18,8 @@ from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import attempts, due_rows, forces, groups, key_rows, once_codec
 from holdfast.stores.sql.rows.access import can_share, can_use, has_table
 from holdfast.stores.sql.rows.generations import extend_generations
-from holdfast.stores.sql.rows.once_rows import build_page_start
 from holdfast.stores.sql.rows.shares import HAS_LIVE_SESSION, delete_members, list_members
+from holdfast.stores.sql.schema.key_walk import build_key_range, build_page_start
 from holdfast.stores.sql.schema.lookups import has_row, select_by_index, unindexed
 from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
@@ -89,12 +89,14 @@ def _read_window(
     ordered: Select[Any],
     after: str,
     count: int,
-    first: str = "",
+    prefix: str = "",
 ) -> tuple[Select[Any], str | None]:
     """Limit the query `ordered` to `count` rows after the key `after`. Return it and its last key (None if fewer rows remain)."""
-    rest = ordered.where(build_page_start(key, first, after))
+    rest = ordered.where(build_key_range(key, prefix, after))
     last = connection.execute(rest.offset(count - 1).limit(1)).scalar()
-    return (rest if last is None else rest.where(key <= last)), last
+    if last is None:
+        return rest, None
+    return ordered.where(build_page_start(key, prefix, after), key <= last), last
 
 
 def search(
@@ -103,14 +105,14 @@ def search(
     condition: ColumnElement[bool],
     after: str,
     count: int,
-    first: str = "",
+    prefix: str = "",
     rows: int | None = None,
 ) -> Found:
-    """Find up to `count` keys that meet `condition`, among the next `rows` after `after` and from `first` on, except done ones."""
+    """Find up to `count` keys that meet `condition`, among the next `rows` in the range of `prefix`, except done ones."""
     ordered = select(key).order_by(key)
     if key is records.c.key:
         ordered = select_open_records(select(key))
-    window, last = _read_window(connection, key, ordered, after, rows or SEARCHED_ROWS, first)
+    window, last = _read_window(connection, key, ordered, after, rows or SEARCHED_ROWS, prefix)
     keys = list(connection.execute(window.where(condition).limit(count)).scalars())
     return Found(keys, keys[-1] if len(keys) == count else last)
 

@@ -10,7 +10,7 @@ does not pass the backlog of another.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import select
 
@@ -21,6 +21,7 @@ from holdfast.stores.sql.rows.due_marks import (
     MARK_BY_GROUP,
     build_ripe_condition,
 )
+from holdfast.stores.sql.schema.lookups import steering
 from holdfast.stores.sql.schema.tables import IS_IN_DUE_INDEX, due_index, records
 
 if TYPE_CHECKING:
@@ -52,13 +53,21 @@ def list_candidates(
     keys = [each for each in (*recovering, *ripe) if each >= first]
     marked = [get_dialect(connection).match_in_index(MARK, MARK_BY_GROUP[each]) for each in groups]
     for condition in (MARK.is_(None), *marked):
-        keys += _read_index(connection, count, condition, records.c.key >= first)
+        keys += _read_index(
+            connection, count, condition, records.c.key >= first, mark_order=steering(MARK)
+        )
     return sorted(keys)[:count]
 
 
-def _read_index(connection: Connection, count: int, *conditions: ColumnElement[bool]) -> list[str]:
+def _read_index(
+    connection: Connection,
+    count: int,
+    *conditions: ColumnElement[bool],
+    mark_order: ColumnElement[Any] = MARK,
+) -> list[str]:
     query = select(records.c.key).where(
         records.c.expires_ms.is_(None), IS_IN_DUE_INDEX, *conditions
     )
     query = query.with_hint(records, f"FORCE INDEX ({due_index.name})", "mysql")
-    return list(connection.scalars(query.order_by(*due_index.columns).limit(count)))
+    ordered = query.order_by(steering(records.c.expires_ms), mark_order, records.c.key)
+    return list(connection.scalars(ordered.limit(count)))

@@ -19,6 +19,7 @@ from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
 from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
+from holdfast.stores.sql.schema.key_walk import KeyWalk, build_key_range
 from holdfast.stores.sql.schema.lookups import look_up, select_by_index, unindexed
 from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
@@ -26,7 +27,7 @@ from holdfast.stores.sql.schema.statements import (
     IS_OPEN_RECORD,
     SOME_KEYS,
 )
-from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
+from holdfast.stores.sql.schema.tables import expiry_index, locks, now_ms, records, sessions
 from holdfast.table.once.attempts import check_closed_key_refusal
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.doubts import claims_digest, read_attempt_digest
@@ -36,13 +37,13 @@ from holdfast.table.rules.refusals import payload_mismatch
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from sqlalchemy import Column, ColumnElement, Connection, Row, Select
+    from sqlalchemy import Connection, Row
 
     from holdfast.stores.base import Refusal, StoreAcquireRequest
     from holdfast.table.outcomes import ClosedView
 
 SCANNED_ROWS_MIN: Final = 100
-"""The fewest rows that one statement of a listing reads, since its filter may drop some."""
+"""The fewest rows that a listing reads at a time once it has had to drop some."""
 
 _IS_HELD: Final = sessions.c.id.isnot(None)
 _IS_DONE: Final = unindexed(records.c.expires_ms).isnot(None)
@@ -63,6 +64,10 @@ _ALL: Final = (
     .outerjoin(_writer, and_(IS_OPEN_RECORD, look_up(_writer.c.id, records.c.session)))
 )
 _CURRENT: Final = _ALL.where(or_(IS_OPEN_RECORD, records.c.expires_ms > now_ms()))
+# Without the hint, MySQL may sort all unexpired rows.
+_IN_KEY_ORDER: Final = _CURRENT.order_by(records.c.key).with_hint(
+    records, "FORCE INDEX (PRIMARY)", "mysql"
+)
 _SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
     records.c.token == bindparam("a_token")
 )
@@ -132,35 +137,45 @@ def scan_closed_keys(
     connection: Connection, prefix: str, by: str | None, after: str | None, limit: int
 ) -> list[ClosedView]:
     """Return up to `limit` closed keys in key order: all kinds if `by` is None, and otherwise the done and declined ones."""
-    query = (_CURRENT if by is None else _CURRENT.where(_IS_DONE)).order_by(records.c.key)
-    # Without the hint, MySQL may sort all unexpired rows.
-    query = query.with_hint(records, "FORCE INDEX (PRIMARY)", "mysql")
+    read_rows = _read_current_rows if by is None else _read_done_rows
     page: list[ClosedView] = []
-    for row in _scan_prefix(connection, query, prefix, after, max(limit, SCANNED_ROWS_MIN)):
-        record = decode_record(row, is_held=row.is_held)
-        if (closure := record.listed_closure) is not None:
-            page.append(build_closed_key_view(record.moment, closure))
-        if len(page) == limit:
-            break
-    return page
-
-
-def build_page_start(key: Column[str], prefix: str, after: str | None) -> ColumnElement[bool]:
-    """Build the condition that `key` sorts after `after`, and not before `prefix`. The empty key of a sentinel row never does."""
-    return key >= prefix if (after or "") < prefix else key > (after or "")
-
-
-def _scan_prefix(
-    connection: Connection, query: Select[Any], prefix: str, after: str | None, count: int
-) -> Iterator[Row[Any]]:
-    """Yield the rows of `query` whose key starts with `prefix` and sorts after `after`, reading `count` rows at a time."""
-    start = build_page_start(records.c.key, prefix, after)
+    count = limit
     while True:
-        rows = connection.execute(query.where(start).limit(count)).all()
-        yield from (row for row in rows if row.key.startswith(prefix))
-        if len(rows) < count or not rows[-1].key.startswith(prefix):
-            return
-        start = records.c.key > rows[-1].key
+        rows, after = read_rows(connection, prefix, after, count)
+        for row in rows:
+            record = decode_record(row, is_held=row.is_held)
+            if row.key.startswith(prefix) and (closure := record.listed_closure) is not None:
+                page.append(build_closed_key_view(record.moment, closure))
+            if len(page) == limit:
+                return page
+        if after is None or not after.startswith(prefix):
+            return page
+        count = max(limit, SCANNED_ROWS_MIN)
+
+
+def _read_current_rows(
+    connection: Connection, prefix: str, after: str | None, count: int
+) -> tuple[Sequence[Row[Any]], str | None]:
+    """Return the next `count` rows that have not expired, and the cursor for the rest."""
+    query = _IN_KEY_ORDER.where(build_key_range(records.c.key, prefix, after)).limit(count)
+    rows = connection.execute(query).all()
+    return rows, rows[-1].key if len(rows) == count else None
+
+
+def _read_done_rows(
+    connection: Connection, prefix: str, after: str | None, count: int
+) -> tuple[Sequence[Row[Any]], str | None]:
+    """Return up to `count` of the next results, and the cursor for the rest. One may expire while it is read."""
+    now = connection.scalar(select(now_ms()))  # PostgreSQL searches no index for its running clock
+    is_done = unindexed(records.c.expires_ms) > now
+    walk = KeyWalk(connection, records.c.key, is_done, prefix, after, count)
+    while not walk.step():
+        if walk.is_index_shorter(expiry_index, records.c.expires_ms > now):
+            walk.finish_by_index(expiry_index, records.c.expires_ms > now)
+            break
+    is_found = get_dialect(connection).is_listed(records.c.key, walk.keys)
+    rows = connection.execute(_IN_KEY_ORDER.where(is_found, _IS_DONE)).all() if walk.keys else ()
+    return rows, walk.keys[-1] if len(walk.keys) == count else None
 
 
 def acquire_refusal_from_record(

@@ -48,6 +48,21 @@ def _compile_unindexed(element: unindexed, compiler: Any, **options: Any) -> str
     return forms[compiler.dialect.name].format(compiler.process(element.clauses, **options))
 
 
+class steering(FunctionElement[Any]):
+    """A term of ORDER BY that only leads a planner to an index, and on which the result does not depend.
+
+    MySQL is told the index, and gets a constant. It would sort all rows by a column that the query requires to be null.
+    """
+
+    inherit_cache = True
+
+
+@compiles(steering)
+def _compile_steering(element: steering, compiler: Any, **options: Any) -> str:
+    is_mysql = compiler.dialect.name == "mysql"
+    return "NULL" if is_mysql else str(compiler.process(element.clauses, **options))
+
+
 class _Lookup(sa.BinaryExpression[bool]):
     """An `=` or an `IN` that PostgreSQL gets as a comparison with an array."""
 

@@ -28,6 +28,7 @@ from holdfast.stores.sql.schema.lookups import (
     look_up,
     select_by_index,
     select_newest,
+    steering,
     unindexed,
 )
 from holdfast.stores.sql.schema.tables import (
@@ -197,7 +198,9 @@ READ_WAIT_LEFT: Final[Select[Any]] = (
 
 def select_open_records(query: Select[Any]) -> Select[Any]:
     """Limit a query of `holdfast_records` to attempts and doubts, in key order, by the index that skips all done records."""
-    open_records = query.where(IS_OPEN_RECORD).order_by(records.c.expires_ms, records.c.key)
+    open_records = query.where(IS_OPEN_RECORD).order_by(
+        steering(records.c.expires_ms), records.c.key
+    )
     return open_records.with_hint(records, "FORCE INDEX (holdfast_records_expiry)", "mysql")
 
 

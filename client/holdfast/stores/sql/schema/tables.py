@@ -84,7 +84,7 @@ locks = sa.Table(
 `ended` is null while the hold lasts as long as its session, and `never` for a row created only to be locked. After the end,
 `session` may hold details instead of an id (`holder_codec.py`). A table of an earlier release lacks `hold_details` (`EXTENSIONS`).
 """
-sa.Index("holdfast_locks_session", locks.c.session, locks.c.token)
+holder_index = sa.Index("holdfast_locks_session", locks.c.session, locks.c.token)
 
 requests = sa.Table(
     "holdfast_requests",
@@ -133,7 +133,7 @@ records = sa.Table(
 
 `session`: the one that completed the key. `result` is UTF-8 in a binary column, because PostgreSQL's text cannot hold NUL.
 """
-sa.Index("holdfast_records_expiry", records.c.expires_ms, records.c.key)
+expiry_index = sa.Index("holdfast_records_expiry", records.c.expires_ms, records.c.key)
 sa.Index("holdfast_records_token", records.c.token)
 IS_IN_DUE_INDEX: Final = sa.text("expires_ms + 0 IS NULL")
 """The condition of `due_index`. The addition keeps planners from that index in queries that do not state this condition."""
