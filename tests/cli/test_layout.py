@@ -114,6 +114,31 @@ def test_ls_in_a_terminal_keeps_long_keys_and_owners_whole(held_locks, show_in_t
     assert [measure_text(row.partition("17")[0]) for row in rows] == [30] * 3
 
 
+def test_ls_shows_notes_as_text_and_only_in_a_terminal(held_locks, show_in_terminal):
+    long_note = "n" * 60
+    held_locks[:] = [
+        {"key": "a", "holders": [build_holder(1, "web", context="order 7", held_ms=9000)]},
+        {"key": "b", "holders": [build_holder(2, None, context="[b]\x1b[2J\nx")]},
+        {"key": "c", "holders": [build_holder(3, "web", context=long_note, mode="shared")]},
+    ]
+    assert show_in_terminal(80, "ls") == [
+        "KEY   TOKEN  HELD   LEFT  WAITING  OWNER",
+        "a     1       9 s  4.2 s        0  web (order 7)",
+        r"b     2         -  4.2 s        0  - ([b]\x1b[2J\nx)",
+        "c                               0  1 holder, shared",
+        "      3         -  4.2 s",
+        f"    web ({long_note})",
+    ]
+    assert "(" not in run("ls").stdout
+
+
+def test_ls_in_a_terminal_shows_the_note_that_a_lock_was_given(tmp_path, show_in_terminal):
+    address = f"sqlite:///{tmp_path / 'locks.db'}"
+    with holdfast.connect_sync(address, owner="web") as hf, hf.lock("k", context="order 7"):
+        _, row = show_in_terminal(120, "ls", f"--endpoints={address}")
+    assert re.fullmatch(r"k +\d+ +[\d.]+ m?s +[\d.]+ s +0  web \(order 7.*\)", row)
+
+
 def test_ls_in_a_pipe_counts_further_holders_without_a_further_field(held_locks):
     assert run("ls").stdout.splitlines() == [
         "KEY      TOKEN  OWNER            LEFT  WAITING",

@@ -30,6 +30,7 @@ from holdfast.cli.formatting import describe_state, format_count, format_time, i
 from holdfast.cli.layout import find_terminal_width
 from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import Progress, print_error, print_notice
+from holdfast.cli.prefix_hint import print_hint_if_pattern
 from holdfast.protocol.decoding import RawItems, decode_response
 from holdfast.results.records import to_unix_ms
 
@@ -148,6 +149,8 @@ def closed(
         listing.break_off()
         raise
     listing.finish(following, as_json=as_json)
+    if not listing.states and after is None:
+        print_hint_if_pattern(prefix)
 
 
 def _check_one_format(formats: dict[str, bool]) -> None:

@@ -15,6 +15,7 @@ from holdfast.cli.formatting import count_holders, describe_holders, format_time
 from holdfast.cli.layout import KeyTable, find_terminal_width
 from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import create_console, create_table, print_json, print_notice
+from holdfast.cli.prefix_hint import print_hint_if_pattern
 from holdfast.runtime.durations import format_duration
 from holdfast.text.escaping import escape_unprintable
 
@@ -39,15 +40,18 @@ _TERMINAL_TITLES: Final = ("KEY", "TOKEN", "HELD", "LEFT", "WAITING", "OWNER")
 def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool) -> None:
     """List the locks whose keys start with PREFIX (default: all), sorted by key.
 
-    HELD is the time since the grant, and LEFT what remains of the lease unless it is renewed. For a semaphore or a shared lock,
-    the list gives the number of holders and the oldest of them; `holdfast show KEY` names more.
+    HELD is the time since the grant, and LEFT what remains of the lease unless it is renewed. OWNER is followed by the holder's
+    note and its task or thread. For a semaphore or a shared lock, the list gives the number of holders and the oldest of them;
+    `holdfast show KEY` names more.
 
-    A file or a pipe gets one row for each key, with its oldest holder and without HELD. If a key has further holders, OWNER
-    ends with their number, as in worker-1(+2).
+    A file or a pipe gets one row for each key, with its oldest holder and without HELD or the note. If a key has further
+    holders, OWNER ends with their number, as in worker-1(+2).
     """
     page = call_client_or_exit(
         endpoints, lambda client: client.list_locks(prefix, limit=limit, after=after)
     )
+    if not page.locks and after is None:
+        print_hint_if_pattern(prefix)
     if as_json:
         print_json(page.raw)
         return
@@ -85,7 +89,9 @@ def _build_rows(lock: holdfast.LockInfo) -> Iterator[tuple[str, ...]]:
 def _build_holder_row(holder: holdfast.Holder, key: str = "", waiting: str = "") -> tuple[str, ...]:
     held = format_duration(holder.held) if holder.held else "-"
     left = format_time_left(holder.remaining)
-    return key, str(holder.token), held, left, waiting, holder.owner or "-"
+    owner = holder.owner or "-"
+    described = f"{owner} ({holder.context})" if holder.context else owner
+    return key, str(holder.token), held, left, waiting, described
 
 
 def _print_row_per_key(locks: Sequence[holdfast.LockInfo]) -> None:

@@ -34,6 +34,7 @@ from holdfast.cli.output import (
     print_notice,
     print_warning,
 )
+from holdfast.cli.prefix_hint import print_hint_if_pattern
 from holdfast.cli.records import periods
 from holdfast.cli.records.pass_report import NoticeHandler
 from holdfast.cli.records.record_file import (
@@ -135,6 +136,7 @@ def export_records(file: Path, prefix: str, force: bool, endpoints: str, as_json
     if not summary["records"]:
         below = f" whose key starts with {prefix!r}; check --prefix and" if prefix else "; check"
         print_warning(f"warning: {source} has no records{below} --endpoints")
+        print_hint_if_pattern(prefix)
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from holdfast.cli.connection import (
 from holdfast.cli.layout import print_advice, print_wrapped
 from holdfast.cli.options import json_option, operator_option, prefix_option, reason_option
 from holdfast.cli.output import print_json, print_line, print_notice, print_warning
+from holdfast.cli.prefix_hint import print_hint_if_pattern
 from holdfast.cli.records import periods
 
 _DURATION = DurationType(1, int(wire.VERIFICATION_MS_MAX / wire.MS_PER_SECOND))
@@ -57,6 +58,7 @@ def verification() -> None:
 def show(prefix: str, endpoints: str, as_json: bool) -> None:
     """Show the running verification periods, and the prefixes that are exempt from them."""
     _print_periods(call_client_or_exit(endpoints, _list_periods), prefix, as_json)
+    print_hint_if_pattern(prefix)
 
 
 @verification.command(short_help="Start a period.")
@@ -159,6 +161,7 @@ def _change_and_print(
             print_notice(f"{periods.NONE_RUNNING} for {periods.format_keys(prefix)}")
     elif as_json:
         print_json({"periods": None})
+    print_hint_if_pattern(prefix)
 
 
 def _print_periods(found: list[holdfast.VerificationPeriod], prefix: str, as_json: bool) -> None:

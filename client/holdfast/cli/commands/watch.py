@@ -18,6 +18,7 @@ from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.formatting import format_history_event
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line, print_notice, print_warning
+from holdfast.cli.prefix_hint import print_hint_if_pattern
 
 
 @click.command(short_help="Stream lock events as they happen.")
@@ -103,6 +104,7 @@ async def _print_events(
         client.watch(prefix, after=after, restart=restart) as events,
     ):
         print_notice(f"watching for events after revision {events.revision}")
+        print_hint_if_pattern(prefix)
         async for event in events:
             if isinstance(event, holdfast.Restarted):
                 print_warning(f"events were dropped; resuming from revision {event.revision}")
