@@ -1,4 +1,4 @@
-"""Checkers that need no search: token order, queue fairness, refused acquires, session lifetimes and mutual exclusion at clients.
+"""Checkers that need no search: token order, queue fairness, refused acquires, session lifetimes, and conflicts at clients.
 
 Each is a pure function that returns one message per violation.
 """
@@ -114,6 +114,25 @@ def check_mutual_exclusion(history: History) -> list[str]:
             before = longest.get(belief.alone)
             if before is None or belief.ended > before.ended:
                 longest[belief.alone] = belief
+    return found
+
+
+def check_permit_limits(history: History) -> list[str]:
+    """Report the times at which more clients believed that they held a permit of a semaphore than it has."""
+    limits = {(each.session, each.token): each.limit for each in history.grants() if each.limit}
+    trusted: dict[str, list[Belief]] = {}
+    found: list[str] = []
+    for belief in sorted(history.beliefs, key=lambda each: (each.begun, each.token)):
+        limit = limits.get((belief.process, belief.token))
+        if limit is None or belief.ended <= belief.begun:
+            continue
+        others = [each for each in trusted.get(belief.key, ()) if each.ended > belief.begun]
+        permits = trusted[belief.key] = [*others, belief]
+        if len(permits) > limit:
+            tokens = ", ".join(str(each.token) for each in permits)
+            seconds = (min(each.ended for each in permits) - belief.begun) / SECOND
+            what = f"tokens {tokens} were all trusted as permits of {belief.key}, whose limit is {limit}, for {seconds:.3f} s"
+            found.append(Violation(what, belief.begun))
     return found
 
 

@@ -95,6 +95,8 @@ class Lease:
     session: str
     sent: int
     ttl_ns: int
+    answered: int = 0
+    """The time at which the client got the response, or 0 if that was not recorded."""
 
 
 @dataclass(slots=True)

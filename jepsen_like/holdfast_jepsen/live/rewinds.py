@@ -4,7 +4,8 @@
     time 1  the client releases the lock
     time 2  the copy replaces the store, and the hold is back in a session that is still renewed
 
-The store also forgets grants, so two clients may hold one key. Such a run is judged by `endings` and the order of tokens.
+The store also forgets grants, so two clients may hold one key. Such a run is judged by `endings`, on SQL also by the order of
+tokens, and on Redis by `checker.failovers`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Deliberate bugs for the clients of a store. A live run of a suitable workload with one of them must be judged invalid.
+"""Deliberate bugs for the clients of a SQL store. A live run of a suitable workload with one of them must be judged invalid.
 
 Each function plants its bug for the rest of the process. It imports the store itself, because SQLAlchemy is optional.
 """

@@ -16,17 +16,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.base import session_ref
 from holdfast.stores.capabilities import Fencing
+from holdfast_jepsen.checker.failovers import Failover
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.live.processes import pause_with_children
 from holdfast_jepsen.live.rewinds import Backup, DiskSnapshot, SqliteBackup
 from holdfast_jepsen.servers import CannotStart, TemporaryServer
-from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping
+    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 
     from holdfast.stores.store_address import StoreAddress
     from holdfast_jepsen.live.nemesis.clients import ServerFault
@@ -78,6 +80,8 @@ class Store:
     """The address with `CONNECTION_LIMIT`, for a database server that the run has started."""
     backup: Backup | None = None
     """The means of the fault `rewind`, for a store that the run has started."""
+    failovers: Sequence[Failover] | None = None
+    """The failovers so far, for a Redis that the run has started."""
 
     @property
     def tokens_rise(self) -> bool:
@@ -107,8 +111,12 @@ def fault_groups(kind_or_address: str) -> dict[str, tuple[str, ...]]:
 
 
 @asynccontextmanager
-async def run_store(kind_or_address: str, directory: Path) -> AsyncIterator[Store]:
+async def run_store(
+    kind_or_address: str, directory: Path, now: Callable[[], int]
+) -> AsyncIterator[Store]:
     """Yield a lock backend to test: a newly started one for a name such as `redis`, or the existing one for a URL.
+
+    `now` returns the time of the run's history.
 
     Raises:
         Unavailable: The backend cannot be started, or the URL cannot be used.
@@ -121,7 +129,7 @@ async def run_store(kind_or_address: str, directory: Path) -> AsyncIterator[Stor
             file = directory / "locks.db"
             yield Store(_parsed(f"sqlite:///{file}"), "a file", backup=SqliteBackup(file))
         elif kind_or_address == "redis":
-            yield await _start_redis(stack)
+            yield await _start_redis(stack, now)
         else:
             yield await _start_database(kind_or_address, stack)
 
@@ -212,12 +220,16 @@ async def _start_database(scheme: str, stack: contextlib.AsyncExitStack) -> Stor
 class RedisPair:
     """A Redis primary and replica behind one client address, with a replication link that can be cut to force a lossy failover."""
 
-    def __init__(self, network: ProxyNetwork, servers: Mapping[str, RedisServer]) -> None:
+    def __init__(
+        self, network: ProxyNetwork, servers: Mapping[str, RedisServer], now: Callable[[], int]
+    ) -> None:
+        self._now = now
         self._network = network
         self._servers = servers
         self._primary, self._replica = servers
         self._address = self._primary
         self.turn = asyncio.Lock()
+        self.failovers: list[Failover] = []
 
     @property
     def url(self) -> str:
@@ -269,6 +281,23 @@ class RedisPair:
         await asyncio.to_thread(self._servers[self._primary].kill)
         await self._execute(self._replica, "REPLICAOF", "NO", "ONE")
         self._primary, self._replica = self._replica, self._primary
+        self.failovers.append(await self._describe_new_primary())
+
+    async def _describe_new_primary(self) -> Failover:
+        from holdfast.stores.redis.scripts import PREFIX
+
+        at = self._now()
+        seconds, microseconds = await self._execute(self._primary, "TIME")
+        server_ms = seconds * 1000 + microseconds / 1000
+        last_token = await self._execute(self._primary, "GET", f"{PREFIX}token")
+        with self._servers[self._primary].client() as client:
+            rows: Any = await asyncio.to_thread(
+                client.zrange, f"{PREFIX}deadlines", 0, -1, withscores=True
+            )
+        deadlines = {
+            session_ref(name): at + int((ms - server_ms) * MILLISECOND) for name, ms in rows
+        }
+        return Failover(at, int(last_token or 0), deadlines)
 
     async def _lead_clients_to_primary(self) -> None:
         self._network.redirect_clients(self._address, self._primary)
@@ -306,7 +335,7 @@ class RedisPair:
         return await asyncio.to_thread(ask)
 
 
-async def _start_redis(stack: contextlib.AsyncExitStack) -> Store:
+async def _start_redis(stack: contextlib.AsyncExitStack, now: Callable[[], int]) -> Store:
     _parsed("redis://127.0.0.1/")
     from holdfast_jepsen.servers.redis import RedisServer
 
@@ -317,7 +346,7 @@ async def _start_redis(stack: contextlib.AsyncExitStack) -> Store:
         port = int(network.addresses(name)[name][0].partition(":")[2])
         servers[name] = RedisServer(port=port, before=die_with_parent_prefix())
         await _start(servers[name], stack)
-    pair = RedisPair(network, servers)
+    pair = RedisPair(network, servers, now)
     await pair.start_replication()
     return Store(
         _parsed(pair.url),
@@ -326,4 +355,5 @@ async def _start_redis(stack: contextlib.AsyncExitStack) -> Store:
         loses_data=True,
         turn=pair.turn,
         backup=pair,
+        failovers=pair.failovers,
     )

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.capabilities import SQL_STORES
-from holdfast_jepsen.live import fast_grants, sql_mutants
+from holdfast.stores.capabilities import REDIS, SQL_STORES
+from holdfast_jepsen.live import fast_grants, redis_mutants, sql_mutants
 from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock
 from holdfast_jepsen.live.ledger import create_shop
 from holdfast_jepsen.live.payments import LiveProcess
@@ -28,6 +28,9 @@ from holdfast_jepsen.workload import long_lived
 from holdfast_jepsen.workload.once.worker import Worker, shorten_payment_waits
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from holdfast.stores.store_address import StoreAddress
     from holdfast_jepsen.workload.parameters import WorkloadParameters
 
 END_CALLERS_FILE: Final = "end-callers"
@@ -43,7 +46,7 @@ class ClientSpecification:
         began_ns: The start of the run, on CLOCK_BOOTTIME.
         history: The path of the client's history file.
         rate: The speed of the client's clock relative to real time.
-        mutant: The name of a bug of `sql_mutants` to plant in the client.
+        mutant: The name of a bug of `list_mutants` to plant in the client.
     """
 
     seed: int
@@ -87,6 +90,11 @@ def live_workload_parameters(workload: str, seed: int, *, on_store: bool) -> Wor
     return mix.for_store() if on_store else mix
 
 
+def list_mutants(store: StoreAddress) -> Mapping[str, Callable[[], None]]:
+    """Return the functions that plant a bug in a client of `store`, by name."""
+    return redis_mutants.BY_NAME if store.capabilities.store == REDIS.store else sql_mutants.BY_NAME
+
+
 async def _work(client: LiveClient, backend: str, history: Path, *, is_on_sql: bool) -> None:
     """Run the workload until its callers are told to end, and then stay idle."""
     if client.mix.name == long_lived.LONG_LIVED:
@@ -105,14 +113,14 @@ async def run_client(specification: ClientSpecification) -> NoReturn:
 
     The exit skips all cleanup: a cancelled task would release its lock, and that request would be missing from the history.
     """
-    if specification.mutant:
-        sql_mutants.BY_NAME[specification.mutant]()
+    store = parse_store_address(specification.urls)
+    if store is not None and specification.mutant:
+        list_mutants(store)[specification.mutant]()
     ended = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ended.set)
     world = RunClock(specification.began_ns)
     path = Path(specification.history)
     history = PersistentHistory(path)
-    store = parse_store_address(specification.urls)
     if store is not None and store.capabilities.store in fast_grants.STORES:
         fast_grants.start_recording(path)
     on_store = store is not None

@@ -12,7 +12,9 @@ import itertools
 from typing import TYPE_CHECKING, Final
 
 import holdfast
+from holdfast.table.operations import DEFAULT_TERMS, Terms
 from holdfast.wire import MS_PER_SECOND
+from holdfast_jepsen.workload.lock_types import PERMIT, READER
 from holdfast_jepsen.workload.parameters import WorkloadParameters
 
 if TYPE_CHECKING:
@@ -37,7 +39,10 @@ OWN_TTL_SECONDS: Final = 8.0
 ABANDONED_WAIT_SECONDS: Final = 3_600.0
 """The `wait` of a caller that is cancelled early. If the store brings that wait back, it lasts as long as a store allows."""
 CANCEL_AFTER_SECONDS: Final = 0.7
-PERMITS: Final = 2
+READ_KEYS: Final = 2
+"""The number of keys that readers take. They are few, so that readers meet."""
+LONG_HOLD_SECONDS: Final = 7.0
+"""The duration of a hold that outlasts a renewal, at which its holder must learn if the store has lost it."""
 
 
 class Callers:
@@ -53,9 +58,12 @@ class Callers:
             self._hold_with_own_ttl,
             self._hold_after_force,
             self._wait_until_cancelled,
+            self._read,
+            self._hold_two_permits,
+            self._hold_permit_beyond_renewal,
         ]
         if has_records:
-            self._calls += [self._read, self._hold_permit, self._run_once, self._pay]
+            self._calls += [self._run_once, self._pay]
 
     async def run(self) -> None:
         """Make random calls until the client is told to end its callers. The library's client stays open."""
@@ -77,9 +85,14 @@ class Callers:
     def _new_order(self) -> str:
         return f"{self._client.name}-{next(self._numbers)}"
 
+    async def _hold(self, key: str, terms: Terms) -> None:
+        """Hold `key`, and record for how long the caller relies on that."""
+        client = self._client
+        wait_ms = client.rng.choice(client.mix.waits_ms)
+        await client.hold(self._library, (key,), client.work, wait_ms=wait_ms, terms=terms)
+
     async def _hold_one_key(self) -> None:
-        async with self._library.lock(self._draw_key(), wait=self._draw_wait()):
-            await self._client.work()
+        await self._hold(self._draw_key(), DEFAULT_TERMS)
 
     async def _hold_two_keys(self) -> None:
         keys = self._client.rng.sample(self._client.mix.keys, 2)
@@ -106,12 +119,19 @@ class Callers:
                 await self._client.work()
 
     async def _read(self) -> None:
-        async with self._library.shared(self._draw_key(), wait=self._draw_wait()):
-            await self._client.work()
+        await self._hold(self._client.rng.choice(self._client.mix.keys[-READ_KEYS:]), READER)
 
-    async def _hold_permit(self) -> None:
-        async with self._library.semaphore("permits", PERMITS, wait=self._draw_wait()):
-            await self._client.work()
+    async def _hold_two_permits(self) -> None:
+        await asyncio.gather(self._hold("permits", PERMIT), self._hold("permits", PERMIT))
+
+    async def _hold_permit_beyond_renewal(self) -> None:
+        await self._client.hold(
+            self._library,
+            ("long-permits",),
+            lambda _: asyncio.sleep(LONG_HOLD_SECONDS),
+            wait_ms=0,
+            terms=PERMIT,
+        )
 
     async def _run_once(self) -> None:
         @self._library.once("once/{order}")

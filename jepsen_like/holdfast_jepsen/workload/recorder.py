@@ -236,7 +236,9 @@ class Recorder:
             body = request_fields(request)
             # The session may have existed already, so only its reported remaining time is guaranteed.
             lease_ms = min(answer.body["remaining_ms"], body.get("ttl_ms", wire.TTL_MS_MAX))
-            lease = Lease(self.ref(body["session"]), sent, lease_ms * self.millisecond_ns)
+            lease = Lease(
+                self.ref(body["session"]), sent, lease_ms * self.millisecond_ns, self.now()
+            )
             self.history.leases.append(lease)
             self.completed_count += 1
 

@@ -1,4 +1,4 @@
-"""Tests of the live workload `lock-types` on the SQL stores, and of how its forced releases are judged."""
+"""Tests of the live workload `lock-types` on SQL and Redis, and of how its forced releases are judged."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from kit.mysql import BOTH
 pytestmark = pytest.mark.timeout(740)
 
 WORKLOAD = ("--workload", "lock-types", "--seed", "1")
+ON_REDIS = ("--store", "redis", "--nemesis", "clients,force", "--time", "20")
 SERVERS = (pytest.param("postgresql", marks=pytest.mark.needs("postgres_server")), *BOTH)
 
 
@@ -50,6 +51,27 @@ def test_run_with_a_planted_bug_is_invalid(tmp_path, checkout, mutant):
 
 
 @pytest.mark.release
+@pytest.mark.usefixtures("redis_server")
+@pytest.mark.parametrize("release", ["0.6.0", "0.7.0"])
+def test_run_on_redis_without_a_failover_is_valid_beside_older_clients(tmp_path, checkout, release):
+    done = live(*WORKLOAD, *ON_REDIS, "--beside", str(checkout(release)), out=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "to older clients" in done.stdout
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("redis_server")
+@pytest.mark.parametrize(
+    ("mutant", "violation"),
+    [("extra-permit", "whose limit is 2"), ("unrenewed-group", "no order explains the answers")],
+)
+def test_run_on_redis_with_a_planted_bug_is_invalid(tmp_path, mutant, violation):
+    done = live(*WORKLOAD, *ON_REDIS, "--mutant", mutant, out=tmp_path)
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert violation in done.stdout
+
+
+@pytest.mark.release
 @pytest.mark.parametrize("store", ["sqlite", SERVERS[0]])
 @pytest.mark.parametrize("mutant", ["", "overlooked-holder"])
 def test_run_of_the_fast_path_is_invalid_only_with_a_planted_bug(tmp_path, checkout, store, mutant):
@@ -66,8 +88,8 @@ def test_run_of_the_fast_path_is_invalid_only_with_a_planted_bug(tmp_path, check
     [
         (("--beside", "nowhere"), "--beside needs --store"),
         (("--store", "sqlite", "--beside", "nowhere"), "nowhere lacks client/holdfast"),
-        (("--store", "sqlite", "--mutant", "fast-time"), "a store has no mutant 'fast-time'"),
-        (("--store", "memory://"), "needs a cluster or a SQL store"),
+        (("--store", "sqlite", "--mutant", "fast-time"), "this store has no mutant 'fast-time'"),
+        (("--store", "memory://"), "needs a cluster, a SQL store or Redis"),
     ],
 )
 def test_run_that_cannot_be_set_up_is_refused(tmp_path, capsys, options, message):

@@ -98,7 +98,7 @@ async def test_failover_fault_is_skipped_if_the_replica_is_not_missing_any_grant
     """An injected Redis failover must be skipped if the replica has every grant, because it could then expose no bug."""
     monkeypatch.setattr(stores, "GRANT_TIMEOUT_SECONDS", 0.05)
     noted: list[str] = []
-    async with stores.run_store("redis", tmp_path) as store:
+    async with stores.run_store("redis", tmp_path, lambda: 0) as store:
         assert not await store.faults["failover"](Fault(0, "failover", 1, 1), noted.append)
         client = holdfast.connect(store.address.url)
         assert await client.acquire_lock("k0")
@@ -125,7 +125,7 @@ async def test_missing_store_dependency_gives_install_hint(
     extras = {"redis": "redis", "postgresql": "postgres", "mariadb": "mysql", "sqlite": "sql"}
     for store, extra in extras.items():
         with pytest.raises(Unavailable, match=re.escape(install_command(extra))):
-            async with stores.run_store(store, tmp_path):
+            async with stores.run_store(store, tmp_path, lambda: 0):
                 pass
 
 
