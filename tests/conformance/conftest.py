@@ -7,18 +7,16 @@ repeated or left unfinished. Each test has its own keys, so stores that the whol
 from __future__ import annotations
 
 import asyncio
-import itertools
 import re
 import secrets
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 import holdfast
 from holdfast.stores.address import capabilities_of
-from holdfast_jepsen.raw_calls import RawResponse, raw_call
 from kit.cluster import ClusterFactory, run_in_background
+from kit.raw import Raw
 from kit.waiting import until
 
 from .shop import Shop
@@ -173,39 +171,6 @@ async def site(store: str, address: str) -> AsyncIterator[Site]:
 def shop(caplog: pytest.LogCaptureFixture, without_lease_pause: None) -> Iterator[Shop]:
     with Shop(caplog) as made:
         yield made
-
-
-@dataclass
-class Raw:
-    """Sends requests directly through a client's transport, without renewals or retries. `session()` opens a session."""
-
-    client: holdfast.AsyncClient
-    numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
-
-    async def call(self, path: str, **body: Any) -> RawResponse:
-        endpoint = self.client._settings.endpoints[0]
-        return await raw_call(self.client._transport, endpoint, path, body, PATIENCE_SECONDS)
-
-    async def session(self, ttl: float = 60.0) -> str:
-        session = secrets.token_hex(16)
-        answer = await self.call("/sessions", session=session, ttl_ms=int(ttl * 1000))
-        assert answer.status == 201, answer
-        return session
-
-    async def acquire(
-        self, session: str, *keys: str, request_id: int | None = None, **more: Any
-    ) -> RawResponse:
-        named = {"key": keys[0]} if len(keys) == 1 else {"keys": list(keys)}
-        number = next(self.numbers) if request_id is None else request_id
-        return await self.call(
-            "/locks/acquire", session=session, request_id=number, **named, **more
-        )
-
-    async def release(self, session: str, token: int) -> RawResponse:
-        return await self.call("/locks/release", session=session, token=token)
-
-    async def cancel(self, session: str, request_id: int) -> RawResponse:
-        return await self.call("/locks/cancel", session=session, request_id=request_id)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""A real Redis, Redis Cluster and Valkey for the test run, emptied for each test.
+"""A real Redis, Redis Cluster and Valkey for the test run, emptied for each test, and helpers that act on their data.
 
 `HOLDFAST_TEST_REDIS` names another database instead; that database is EMPTIED.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import pytest
@@ -20,7 +21,7 @@ from holdfast_jepsen.servers.redis_cluster import run_cluster_command, run_redis
 from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 GIVEN: Final = "HOLDFAST_TEST_REDIS"
 SLOT: Final = key_slot(PREFIX.encode())
@@ -79,6 +80,49 @@ def sharded_url(redis_cluster: list[RedisServer]) -> str:
     owner, _, other = order_by_ownership(redis_cluster)
     owner.empty()
     return other.url
+
+
+def copy_redis(url: str) -> Callable[[], None]:
+    """Copy a database, and return a function that puts the copy back in one step, as a failover to a late replica does."""
+    with redis.Redis.from_url(url) as server:
+        keys = server.keys()
+        reading = server.pipeline()
+        for key in keys:
+            reading.dump(key)
+        dumps = dict(zip(keys, reading.execute(), strict=True))
+
+    def go_back() -> None:
+        with redis.Redis.from_url(url) as server:
+            restoring = server.pipeline().flushdb()
+            for key, dump in dumps.items():
+                restoring.restore(key, 0, dump)
+            restoring.execute()
+
+    return go_back
+
+
+def shift_deadlines(server: redis.Redis, *, seconds: float) -> None:
+    """Move the end of every lease by `seconds`, in one step. A negative shift stands for time that passes."""
+    shifting = server.pipeline()
+    for name in (f"{PREFIX}deadlines", *server.keys(f"{PREFIX}sr:!group-*")):
+        for member in server.zrange(name, 0, -1):
+            shifting.zincrby(name, round(seconds * 1000), member)
+    shifting.execute()
+
+
+@contextlib.contextmanager
+def count_commands(server: redis.Redis) -> Iterator[Counter[str]]:
+    """Yield a counter that has, after the block, the commands that the server ran in it, those of scripts included."""
+
+    def read_counts() -> Counter[str]:
+        stats = server.info("commandstats")
+        return Counter({name.removeprefix("cmdstat_"): stats[name]["calls"] for name in stats})
+
+    counts: Counter[str] = Counter()
+    before = read_counts()
+    yield counts
+    counts.update(read_counts() - before)
+    del counts["info"]
 
 
 if os.environ.get(GIVEN):
