@@ -2,7 +2,8 @@
 
     python tools/redis_fixture.py NAME [--out tests/fixtures/redis]
 
-Run it once for a release that changes the keys, and commit the output. It starts its own Redis server. The file has:
+Run it once for a release that changes the keys, and commit the output. It starts its own Redis server. For an earlier release,
+run that release's own copy of this tool, with its source roots in PYTHONPATH. The file has:
 
     written_at_ms   the server's time of writing, to which the timestamps in the keys relate
     keys            each key with its type, value and remaining TTL
@@ -28,7 +29,7 @@ from holdfast_jepsen.servers.redis import RedisServer
 
 OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "redis"
 DAY_MS: Final = 86_400_000
-KEEPER, WAITER, MORTAL, CLOSED = ("a" * 32, "b" * 32, "c" * 32, "d" * 32)
+KEEPER, WAITER, MORTAL, CLOSED, SHARER = (letter * 32 for letter in "abcde")
 
 
 async def written(url: str) -> dict[str, Any]:
@@ -53,6 +54,7 @@ async def written(url: str) -> dict[str, Any]:
     await ask("/sessions", session=WAITER, ttl_ms=DAY_MS)
     await ask("/sessions", session=MORTAL, ttl_ms=1000, owner="worker-c")
     await ask("/sessions", session=CLOSED, ttl_ms=DAY_MS)
+    await ask("/sessions", session=SHARER, ttl_ms=DAY_MS, owner="worker-e")
     await acquire(MORTAL, 1, "kept/expired", note="expired")
     await acquire(CLOSED, 1, "kept/closed", note="closed")
     await ask("/sessions/close", session=CLOSED)
@@ -63,6 +65,10 @@ async def written(url: str) -> dict[str, Any]:
     await acquire(KEEPER, 4, "kept/forced")
     await ask("/locks/force-release", "forced", key="kept/forced", reason="hung", operator="olga")
     await acquire(WAITER, 1, "kept/one", note="refused")
+    await acquire(KEEPER, 5, "kept/read", "kept/read too", note="first reader", mode="shared")
+    await acquire(SHARER, 1, "kept/read", note="second reader", mode="shared", context="report")
+    await acquire(KEEPER, 6, "kept/permits", note="first permit", mode="shared", limit=2)
+    await acquire(SHARER, 2, "kept/permits", note="second permit", mode="shared", limit=2)
     while (await ask("/locks/read", key="kept/expired"))["holders"]:
         pass  # poll until the lease expires; each read waits for the server
     waiting = asyncio.create_task(acquire(WAITER, 2, "kept/one", wait_ms=wire.WAIT_MS_MAX))

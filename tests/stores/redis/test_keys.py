@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "redis"
-KEEPER, WAITER, MORTAL, CLOSED = ("a" * 32, "b" * 32, "c" * 32, "d" * 32)
+KEEPER, WAITER, MORTAL, CLOSED, SHARER = (letter * 32 for letter in "abcde")
 """The sessions of the fixture."""
 
 
@@ -38,7 +38,8 @@ def put_back(server: redis.Redis, kept: dict[str, Any]) -> None:
             case "set":
                 server.sadd(name, *value)
             case "zset":
-                by = later_ms if name == f"{PREFIX}deadlines" else 0
+                has_times = name.startswith((f"{PREFIX}deadlines", f"{PREFIX}sr:!group-"))
+                by = later_ms if has_times else 0
                 server.zadd(name, {member: score + by for member, score in value})
 
 
@@ -109,7 +110,7 @@ async def test_grant_after_an_upgrade_reports_the_previous_holder_and_gets_a_hig
         assert grant.fence == last + 1 or last >= FOLLOWS_CLOCK_FROM
 
 
-@pytest.mark.parametrize("kept", ["0.6.0"], indirect=True)
+@pytest.mark.parametrize("kept", ["0.6.0", "0.7.0", "0.8.0"], indirect=True)
 async def test_saved_force_and_note_are_still_reported(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
@@ -119,6 +120,42 @@ async def test_saved_force_and_note_are_still_reported(
     async with client.lock("kept/forced") as grant:
         assert grant.previous.floor == forced["floor"]
     assert (await client.read_lock("kept/one")).holders[0].context == "message 7"
+
+
+async def test_shared_requests_respect_the_holds_the_queue_and_the_ends_that_an_older_version_stored(
+    kept: dict[str, Any], client: holdfast.AsyncClient
+) -> None:
+    with pytest.raises(holdfast.NotAcquired):
+        await client.shared("kept/two").acquire()
+    await ask(client, "/locks/release", session=KEEPER, token=kept["told"]["one"]["token"])
+    with pytest.raises(holdfast.NotAcquired):  # the key is free, but the older waiter comes first
+        await client.shared("kept/one").acquire()
+    async with client.semaphore("kept/expired", 2) as permit:
+        assert permit.previous == holdfast.Previous(kept["told"]["expired"]["token"], "expired")
+    [holder] = (await client.read_lock("kept/two")).raw["holders"]
+    assert (holder["mode"], holder["ttl_ms"]) == ("exclusive", 86_400_000)
+
+
+@pytest.mark.parametrize("kept", ["0.8.0"], indirect=True)
+async def test_saved_readers_and_permits_stay_held_and_can_be_joined_and_released(
+    kept: dict[str, Any], client: holdfast.AsyncClient
+) -> None:
+    told = kept["told"]
+    assert (await ask(client, "/sessions/renew", session=SHARER)).status == 200
+    readers = (await client.read_lock("kept/read")).holders
+    assert [(each.owner, each.context) for each in readers] == [
+        ("worker-a", None),
+        ("worker-e", "report"),
+    ]
+    async with client.shared("kept/read") as joined:
+        assert joined.fence == told["first reader"]["token"]
+    with pytest.raises(holdfast.NotAcquired):
+        await client.semaphore("kept/permits", 2).acquire()
+    await ask(client, "/sessions/close", session=KEEPER)
+    assert not await client.is_locked("kept/read too")
+    async with client.semaphore("kept/permits", 2) as permit:
+        holders = (await client.read_lock("kept/permits")).holders
+        assert [each.token for each in holders] == [told["second permit"]["token"], permit.token]
 
 
 async def test_a_session_that_ended_cannot_be_opened_again(
