@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
+from redis.crc import key_slot
 
 import holdfast
 from holdfast.blocking.loop_thread import LoopThread
@@ -97,6 +98,34 @@ async def test_half_moved_slot_gives_no_second_holder_and_calls_resume_after_the
         assert await holder.release_lock("k")
         assert await waiting
         assert waiter.grant_of("k").token == 44
+
+
+@pytest.mark.parametrize("subset", ["holder", "sessions", "all but the holder"])
+async def test_readers_and_permits_move_with_the_slot_and_a_half_moved_one_grants_no_extra_permit(
+    redis_cluster: list[RedisServer], sharded_url: str, subset: str
+) -> None:
+    nodes = order_by_ownership(redis_cluster)
+    async with holdfast.connect(sharded_url, ttl=600.0, timeout=60.0) as client:
+        permits = [client.semaphore("permits", 2, wait=60.0) for _ in range(3)]
+        held = [await each.acquire() for each in permits[:2]]
+        reader = await client.shared("read").acquire()
+        waiting = asyncio.create_task(permits[2].acquire())
+        await until(lambda: client.read_lock("permits"), lambda lock: lock.queue_length)
+        with nodes[0].client() as admin:
+            assert {key_slot(each.encode()) for each in admin.scan_iter()} == {SLOT}
+        with hold_move(nodes, subset):
+            body = {"session": "a" * 32, "request_id": 1, "key": "permits", "mode": "shared"}
+            with pytest.raises(NotSent, match="moving these keys"):
+                await raw_call(
+                    client._transport, "redis", "/locks/acquire", body | {"limit": 2}, 60.0
+                )
+        lock = await client.read_lock("permits")
+        assert [each.token for each in lock.holders] == [each.token for each in held]
+        async with client.shared("read") as joined:
+            assert joined.fence == reader.fence
+        assert not waiting.done()
+        await permits[0].release()
+        assert (await waiting).token > held[1].token
 
 
 def test_direct_calls_and_the_subscription_follow_the_slot(

@@ -13,6 +13,8 @@ import pytest
 import holdfast
 from holdfast.stores.redis.scripts import SCRIPTS
 from holdfast_jepsen.servers.redis import RedisServer
+from kit.raw import Raw
+from kit.redis import shift_deadlines
 from kit.waiting import until
 
 if TYPE_CHECKING:
@@ -21,6 +23,10 @@ if TYPE_CHECKING:
 PAGE = Path(__file__).parents[3] / "docs" / "operations" / "redis.md"
 LISTED = PAGE.read_text().partition("## Access rights")[2].split("```")[1].split()[1:]
 SCRIPTED = set(re.findall(r"(?:call|refusal_of)\('([A-Z]+)'", "".join(SCRIPTS.values())))
+
+EARLIER_KEYS = "nothing token number deadlines es inuse ended horizon s:* s[hrw]:* es:* [rkqw]:*"
+ONLY_EARLIER_KEYS = " ~{holdfast}:".join(["resetkeys", "", *EARLIER_KEYS.split()])
+"""The ACL rules that allow only the kinds of keys that 0.5.0 used."""
 
 
 @pytest.fixture
@@ -64,12 +70,45 @@ async def test_listed_acl_works_without_a_warning(
 async def test_force_needs_only_the_kinds_of_keys_that_earlier_releases_used(
     set_user: Callable[..., str],
 ) -> None:
-    names = "nothing token number deadlines es inuse ended horizon s:* s[hrw]:* es:* [rkqw]:*"
-    patterns = " ".join(f"~{{holdfast}}:{each}" for each in ["", *names.split()])
-    async with holdfast.connect(set_user(f"resetkeys {patterns}")) as client:
+    async with holdfast.connect(set_user(ONLY_EARLIER_KEYS)) as client:
         with pytest.raises(holdfast.LockLost, match="operator"):
             async with client.lock("k"):
                 await client.force_release("k", reason="hung", operator="olga")
+
+
+@pytest.mark.parametrize("limit", [None, 2], ids=["readers", "permits"])
+async def test_shared_holds_need_only_the_listed_commands_and_the_keys_of_earlier_releases(
+    set_user: Callable[..., str], redis_server: RedisServer, limit: int | None
+) -> None:
+    """The holds wait, join, are renewed and listed, and end in each way. The server's log must show no denial in a script."""
+    url = set_user(ONLY_EARLIER_KEYS)
+    with redis_server.client() as admin:
+        admin.acl_log_reset()
+        async with holdfast.connect(url, ttl=600.0) as client:
+            raw = Raw(client)
+            sessions = [await raw.session(ttl) for ttl in (600.0, 600.0, 100.0)]
+
+            async def share(session: str, **more: int) -> int:
+                response = await raw.acquire(session, "k", mode="shared", limit=limit, **more)
+                return response.body["token"]
+
+            first = await share(sessions[0])
+            await share(sessions[2])
+            terms = {"mode": "shared", "limit": limit} if limit else {}
+            waiting = asyncio.create_task(raw.acquire(sessions[1], "k", wait_ms=30_000, **terms))
+            await until(client.list_locks, lambda page: page.locks[0].queue_length)
+            assert (await raw.call("/sessions/renew", session=sessions[0])).status == 200
+            shift_deadlines(admin, seconds=-200)
+            assert (await raw.release(sessions[0], first)).status == 200
+            assert (await raw.release(sessions[1], (await waiting).body["token"])).status == 200
+            last = await share(sessions[0])
+            assert (await client.force_release("k", reason="hung", operator="olga")).tokens == (
+                last,
+            )
+            await share(sessions[0])
+            assert (await raw.call("/sessions/close", session=sessions[0])).status == 200
+            assert not await client.is_locked("k")
+        assert [each for each in admin.acl_log() if each["context"] == "lua"] == []
 
 
 async def test_each_missing_right_is_refused_by_name_before_anything_is_stored(
