@@ -98,7 +98,10 @@ def test_launch_code_works_once_and_expires():
     [
         ("postgresql://ann:secret@db:5432/shop?schema=locks", "postgresql://db:5432/shop?schema=locks"),
         ("postgres://ann:se@c/r?et@db/shop", "postgresql://db/shop"),
-        ("postgresql://db:5432/shop?password=se@cret&sslpassword=secret", "postgresql://db:5432/shop"),
+        ("postgresql://db:5432/shop?password=secret&sslpassword=secret", "postgresql://db:5432/shop"),
+        ("postgresql://db/shop?password=se@cret", "postgresql://***"),
+        ("postgresql://ann:sec?r=et@db/shop", "postgresql://***"),
+        ("mysql://ann:s?e=c&host=ret@db/shop", "mysql://***"),
         ("postgresql:///shop?password=secret&host=/run/db", "postgresql:///shop?host=/run/db"),
         ("mysql://ann@db/shop?passwd=secret", "mysql://db/shop"),
         ("rediss://:secret@cache/2?pass%77ord=secret", "rediss://cache/2"),
