@@ -138,6 +138,7 @@ async def test_closed_keys_are_listed_exported_and_resolved(store, address, page
         )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("store", ["sqlite"])
 async def test_force_from_an_old_dialog_spares_the_next_holder(address, page):
     async with Workers(address) as workers, serve(address, can_change=True) as console:
@@ -209,6 +210,7 @@ async def test_dialog_says_that_force_ends_one_permit_but_all_readers(store, add
             assert [each.owner for each in (await hf.read_lock(key)).holders] == left
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("store", ["sqlite"])
 async def test_launch_code_opens_one_tab_which_survives_a_reload_and_notices_the_end(address, page):
     async with Workers(address) as workers, serve(address) as console:
@@ -253,6 +255,16 @@ async def test_page_says_when_locks_are_not_ranked_or_followed(address, page, mo
         await page.goto(f"{console.origin}/ui/#/lock/k%2F60")
         await expect(page.locator(".verdict")).to_contain_text("worker has held it")
         await expect(page.locator(".verdict")).to_contain_text("Too many locks are in use")
+
+
+@pytest.mark.release
+async def test_banner_of_a_new_mysql_store_claims_no_loss(mysql_url, page):
+    async with Workers(mysql_url) as workers, serve(mysql_url) as console:
+        await leave_one_of_each(await workers.connect("payments"), "payments")
+        await page.goto(console.link("/closed"))
+        await expect(page.locator(".notice")).to_contain_text(
+            re.compile("after tables were created .* ago: the store is new")
+        )
 
 
 @pytest.mark.release

@@ -4,7 +4,7 @@ import { code, li, p, span, strong, ul } from "./elements.js";
 import { command, key, notice, person } from "./components.js";
 import { count, duration } from "./format.js";
 
-const CAUSES = { restore: "after a restore", failover: "after a failover", missing_tables: "after a loss of tables", import: "after an import", operator: "started", replaced: "refused since a client reported another cluster" };
+const CAUSES = { restore: "after a restore", failover: "after a failover", missing_tables: "after tables were created", import: "after an import", operator: "started", replaced: "refused since a client reported another cluster" };
 const LISTED_MAX = 5;
 const FOUNDER = "holdfast found"; // the operator of a new cluster's first period
 
