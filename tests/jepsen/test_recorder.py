@@ -153,8 +153,9 @@ async def test_lease_is_recorded_from_send_time_with_server_reported_duration() 
     await attempt(transport, RENEW, {"session": SESSION})
     session = f"ref of {SESSION}"
     assert history.leases == [
-        Lease(session, 0, 700 * MILLISECOND), Lease(session, 2 * SECOND, 1_000 * MILLISECOND),
-    ]  # fmt: skip
+        Lease(session, 0, 700 * MILLISECOND, answered=SECOND),
+        Lease(session, 2 * SECOND, 1_000 * MILLISECOND, answered=3 * SECOND),
+    ]
     assert history.operations == []
 
 

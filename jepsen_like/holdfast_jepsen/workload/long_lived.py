@@ -58,7 +58,7 @@ class Callers:
             self._hold_with_own_ttl,
             self._hold_after_force,
             self._wait_until_cancelled,
-            self._read,
+            self._read_in_two_tasks,
             self._hold_two_permits,
             self._hold_permit_beyond_renewal,
         ]
@@ -118,8 +118,10 @@ class Callers:
             ):
                 await self._client.work()
 
-    async def _read(self) -> None:
-        await self._hold(self._client.rng.choice(self._client.mix.keys[-READ_KEYS:]), READER)
+    async def _read_in_two_tasks(self) -> None:
+        """Read one key in two tasks, so that even a short run has readers that join a group."""
+        key = self._client.rng.choice(self._client.mix.keys[-READ_KEYS:])
+        await asyncio.gather(self._hold(key, READER), self._hold(key, READER))
 
     async def _hold_two_permits(self) -> None:
         await asyncio.gather(self._hold("permits", PERMIT), self._hold("permits", PERMIT))
