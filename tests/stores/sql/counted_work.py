@@ -6,8 +6,11 @@ from contextlib import closing, contextmanager
 
 import sqlalchemy as sa
 
+from holdfast.runtime.clock import BootClock
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import listings, reads
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import once_codec
 from holdfast.stores.sql.rows.details import HoldDetails, encode_details
 from holdfast.stores.sql.runner.database import Database
@@ -15,6 +18,7 @@ from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.holder_codec import encode_group_id
 from holdfast.table.entities import Closure, DoubtDetails
 from kit.mysql import to_sqlalchemy_url
+from stores.sql.sweeps import make_due
 from stores.sql.workload import FAR_FUTURE_MS, HOUR_MS, Workload
 
 TABLES = (tables.locks, tables.sessions, tables.queue, tables.shares, tables.records)
@@ -112,6 +116,19 @@ class CountedStore:
         first, self._last_token = self._last_token + 1, self._last_token + len(keys)
         return enumerate(keys, first)
 
+    def sweep_twice(self):
+        """Run two rounds of the sweep, as if the store itself had drawn the tokens of all rows."""
+        self._database.transact(draw_tokens, self._last_token)
+        for _ in range(2):
+            assert any(self._run_batch() > sweeping.PAUSE_MS for _ in range(100))
+        if self.kind == "postgresql":  # as autovacuum would
+            self._admin.execution_options(isolation_level="AUTOCOMMIT")
+            self._execute(sa.text("VACUUM holdfast_locks"))
+
+    def _run_batch(self):
+        self._database.transact(make_due)
+        return sweeping.Sweeper(self._database, None, BootClock(), "the store").run_batch()
+
     # -- calls
 
     def read(self, work, *arguments):
@@ -127,6 +144,10 @@ class CountedStore:
         result = self.read(work, *arguments)
         pages = "SELECT sum(shared_blks_hit + shared_blks_read) FROM pg_stat_statements"
         return result, int(self._execute(sa.text(pages))[0][0])
+
+
+def draw_tokens(connection, count):
+    get_dialect(connection).draw_tokens(connection, count)
 
 
 def count_sqlite_steps(connection, work, *arguments):

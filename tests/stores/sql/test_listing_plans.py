@@ -90,6 +90,20 @@ def test_listing_of_locks_passes_no_keys_of_ended_sessions(store, find_growing):
     assert find_growing(add_rows, calls) == {}
 
 
+def test_listing_of_locks_passes_no_released_keys_of_live_sessions_after_the_sweep(
+    store, find_growing
+):
+    store.add_sessions(["worker"])
+    store.add_locks(["a/held", "z/held"], ["worker"])
+
+    def add_rows(name):
+        store.add_locks(name_keys(f"m/{name}/", OTHER_ROWS), ["worker"], "released")
+        store.sweep_twice()
+
+    calls = {(list_locks, "", None, PAGE): ["a/held", "z/held"], (list_locks, "m/", None, PAGE): []}
+    assert find_growing(add_rows, calls) == {}
+
+
 def test_listing_of_locks_passes_no_keys_in_use_outside_its_page(store, find_growing):
     store.add_sessions(["holder", "waiter"])
     store.add_locks(["b/held", "é/held"], ["holder"])

@@ -132,6 +132,42 @@ def test_key_that_is_granted_between_search_and_removal_is_kept(connection):
     assert read_column(connection, locks.c.key) == ["k000"]
 
 
+def read_sessions_of_keys(connection):
+    return dict(connection.execute(select(locks.c.key, locks.c.session)).all())
+
+
+def test_sweep_clears_only_the_live_former_holders_of_keys_that_were_quiet_for_a_round(
+    connection, monkeypatch
+):
+    monkeypatch.setattr(sweeping, "IDLE_SWEEP_EVERY_MS", 2**60)
+    (token,) = get_dialect(connection).draw_tokens(connection, 1)
+    rows = [
+        {"key": "released", "session": LIVE, "ended": "released", "token": token},
+        {"key": "busy", "session": LIVE, "ended": "released", "token": token + 10**12},
+        {"key": "held", "session": LIVE, "ended": None, "token": token},
+        {"key": "failed", "session": "!failed", "ended": "released", "token": token},
+        {"key": "of an ended session", "session": "gone", "ended": "released", "token": token},
+    ]
+    add_rows(connection, locks, rows)
+    before = read_sessions_of_keys(connection)
+    run_round(connection)
+    assert read_sessions_of_keys(connection) == before
+    run_round(connection)
+    assert read_sessions_of_keys(connection) == before | {"released": ""}
+
+
+def test_former_holder_that_takes_its_key_again_between_search_and_removal_keeps_it(connection):
+    add_rows(
+        connection, locks, [{"key": "a"}, {"key": "b"}], token=1, session=LIVE, ended="released"
+    )
+    kind, batch = obsolete_rows.KINDS["former holders"], obsolete_rows.Batch(0, 0, ROWS, 9, 9)
+    keys, _ = kind.find(connection, batch, "")
+    assert keys == ["a", "b"]
+    connection.execute(update(locks).where(locks.c.key == "a").values(token=2, ended=None))
+    kind.remove(connection, batch, keys)
+    assert read_sessions_of_keys(connection) == {"a": LIVE, "b": ""}
+
+
 @only_sqlite
 def test_no_statement_of_a_batch_scans_a_table(connection):
     add_ended_holds(connection, range(1, 41))

@@ -71,7 +71,9 @@ FAILURES: Final = (NotSent, NoResponse, Refusal, SQLAlchemyError, Unsuitable)
 
 _SURVEY: Final = "tokens"
 _PASSES: Final = (_SURVEY, *obsolete_rows.KINDS)
-_IDLE_PASSES: Final = tuple(each for each in _PASSES if each not in (_SURVEY, "ended holds"))
+_FORMER_HOLDERS: Final = "former holders"
+_PASSES_OVER_LOCKS: Final = (_SURVEY, "ended holds", _FORMER_HOLDERS)
+_IDLE_PASSES: Final = tuple(each for each in _PASSES if each not in _PASSES_OVER_LOCKS)
 
 
 class Progress(msgspec.Struct):
@@ -83,6 +85,7 @@ class Progress(msgspec.Struct):
         samples: The highest fencing tokens sampled so far, in descending order. They determine the next `evicted_token`.
         evicted_token: The rows of ended locks may be deleted up to this fencing token.
         last_full_round: The last token, `evicted_token` and the period of `IDLE_SWEEP_EVERY_MS` of the last round with all passes.
+        quiet_token: The last token at the start of the previous round, or 0 if that is unknown.
     """
 
     started_ms: int = 0
@@ -90,6 +93,19 @@ class Progress(msgspec.Struct):
     samples: list[int] = []
     evicted_token: int = 0
     last_full_round: list[int] = []
+    quiet_token: int = 0
+
+    def start_round(self, batch: Batch) -> None:
+        """Start each pass that is not running, but none over `holdfast_locks` that can find nothing new."""
+        situation = [batch.last_token, batch.evicted_token, batch.now_ms // IDLE_SWEEP_EVERY_MS]
+        passes = _IDLE_PASSES if situation == self.last_full_round else _PASSES
+        quiet_token = self.last_full_round[0] if self.last_full_round else 0
+        if quiet_token != self.quiet_token:
+            passes = (*passes, _FORMER_HOLDERS)
+        self.cursors = dict.fromkeys(passes, "") | self.cursors
+        self.last_full_round = situation
+        self.quiet_token = quiet_token
+        self.started_ms = batch.now_ms
 
     def move_cursor(self, name: str, after: str | None) -> None:
         """Save `after` as the cursor of the table scan `name`, or mark the scan as finished if `after` is None."""
@@ -197,11 +213,7 @@ class Sweeper:
         """Advance each unfinished scan for obsolete rows by one batch. A failed scan restarts next round; other scans continue."""
         # A pass through a backlog outlasts its round, and must not hold up the next pass over the other tables.
         if not progress.cursors or abs(batch.now_ms - progress.started_ms) >= SWEEP_EVERY_MS:
-            situation = [batch.last_token, batch.evicted_token, batch.now_ms // IDLE_SWEEP_EVERY_MS]
-            passes = _IDLE_PASSES if situation == progress.last_full_round else _PASSES
-            progress.cursors = dict.fromkeys(passes, "") | progress.cursors
-            progress.last_full_round = situation
-            progress.started_ms = batch.now_ms
+            progress.start_round(batch)
         cursors = progress.cursors
         progress.cursors = {name: cursors[name] for name in _PASSES if name in cursors}
         for name in list(progress.cursors):
@@ -236,7 +248,9 @@ class Sweeper:
 
     def _remove_rows(self, name: str, progress: Progress, batch: Batch) -> None:
         kind = obsolete_rows.KINDS[name]
-        batch = batch._replace(evicted_token=progress.evicted_token)
+        batch = batch._replace(
+            evicted_token=progress.evicted_token, quiet_token=progress.quiet_token
+        )
         keys, after = self._run_step(kind.find, batch, progress.cursors[name], read_only=True)
         if not keys or not self._run_step(kind.remove, batch, keys):
             progress.move_cursor(name, after)

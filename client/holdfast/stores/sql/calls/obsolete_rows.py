@@ -19,12 +19,14 @@ from holdfast.stores.sql.rows import attempts, due_rows, forces, groups, key_row
 from holdfast.stores.sql.rows.access import can_share, can_use, has_table
 from holdfast.stores.sql.rows.generations import extend_generations
 from holdfast.stores.sql.rows.shares import HAS_LIVE_SESSION, delete_members, list_members
+from holdfast.stores.sql.schema.holder_codec import NAMES_GROUP, NO_FLAGS
 from holdfast.stores.sql.schema.key_walk import build_key_range, build_page_start
 from holdfast.stores.sql.schema.lookups import has_row, select_by_index, unindexed
 from holdfast.stores.sql.schema.statements import (
     IS_LIVE_HOLD,
     IS_LOCK_OF_RECORD,
     IS_OPEN_RECORD,
+    IS_SESSION_ALIVE,
     select_open_records,
 )
 from holdfast.stores.sql.schema.tables import (
@@ -61,12 +63,14 @@ class Batch(NamedTuple):
         evicted_token: The rows of ended locks may be deleted up to this fencing token.
         rows: The most rows to remove with one statement.
         last_token: The highest fencing token so far.
+        quiet_token: A key whose token is at most this has not been granted for a whole round of the sweep.
     """
 
     now_ms: int
     evicted_token: int
     rows: int
     last_token: int = 0
+    quiet_token: int = 0
 
 
 class Found(NamedTuple):
@@ -168,6 +172,32 @@ def _find_ended_holds(connection: Connection, batch: Batch, after: str) -> Found
 
 def _delete_ended_holds(connection: Connection, batch: Batch, keys: list[str]) -> None:
     _delete_unlocked(connection, locks.c.key, keys, _is_evictable(connection, batch))
+
+
+# -- former holders
+#
+# A release leaves the session in the key's row, because changing the index of holders would slow it. A listing passes all rows of
+# the live sessions in that index (`reads.py`), so the sweep clears them. It leaves out busy keys, and rows that it may delete.
+
+
+def _names_live_former_holder(batch: Batch) -> ColumnElement[bool]:
+    return and_(
+        locks.c.ended.isnot(None),
+        unindexed(locks.c.session) != NO_FLAGS,
+        unindexed(locks.c.token).between(batch.evicted_token + 1, batch.quiet_token),
+        ~NAMES_GROUP,
+        has_row(select(1).where(sessions.c.id == locks.c.session, IS_SESSION_ALIVE)),
+    )
+
+
+def _find_former_holders(connection: Connection, batch: Batch, after: str) -> Found:
+    condition = _names_live_former_holder(batch)
+    return search(connection, locks.c.key, condition, after, batch.rows)
+
+
+def _clear_former_holders(connection: Connection, batch: Batch, keys: list[str]) -> None:
+    free = select_unlocked(connection, locks.c.key, keys, _names_live_former_holder(batch))
+    get_dialect(connection).clear_former_holders(connection, free)
 
 
 # -- lost members of groups, and records of forced releases
@@ -347,6 +377,7 @@ KINDS: Final = {
     "lost members": RowKind(_find_groups_with_lost_members, _remove_lost_members),
     "old forces": RowKind(_find_old_forces, _delete_forces),
     "ended holds": RowKind(_find_ended_holds, _delete_ended_holds),
+    "former holders": RowKind(_find_former_holders, _clear_former_holders),
     "old requests": RowKind(_find_sessions_with_requests, _delete_requests),
     "old sessions": RowKind(_find_old_sessions, _delete_sessions),
     "drawn tokens": RowKind(_find_token_rows, _delete_token_rows),

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from holdfast.stores.sql.connections.pipeline import Rows, commit_early, send
 from holdfast.stores.sql.dialect.fast_path import UncontendedLocks
 from holdfast.stores.sql.schema import migration, statements
-from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
+from holdfast.stores.sql.schema.holder_codec import NEVER_HELD, NO_FLAGS
 from holdfast.stores.sql.schema.tables import locks, metadata, records
 
 if TYPE_CHECKING:
@@ -181,6 +181,11 @@ class Dialect(ABC):
     def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:
         """Delete the rows whose primary key `key` is one of `keys`, without waiting for any other row."""
         connection.execute(sa.delete(key.table).where(self.is_listed(key, keys)))
+
+    def clear_former_holders(self, connection: Connection, keys: Sequence[str]) -> None:
+        """Remove the session from the locked rows of the free `keys`, without waiting for any other row."""
+        clearing = sa.update(locks).values(session=NO_FLAGS)
+        connection.execute(clearing.where(self.is_listed(locks.c.key, keys)))
 
     def write_many_records(
         self, connection: Connection, rows: Sequence[Mapping[str, object]]

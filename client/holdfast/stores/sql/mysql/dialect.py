@@ -42,8 +42,8 @@ from holdfast.stores.sql.losses.markers import Loss, Server
 from holdfast.stores.sql.mysql import signs, tables
 from holdfast.stores.sql.mysql.tables import token_rows
 from holdfast.stores.sql.schema import statements
-from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
-from holdfast.stores.sql.schema.tables import due_index, locks, now_ms
+from holdfast.stores.sql.schema.holder_codec import NEVER_HELD, NO_FLAGS
+from holdfast.stores.sql.schema.tables import due_index, inline, locks, now_ms
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -173,6 +173,11 @@ class MysqlDialect(Dialect):
         )
         for each in keys:
             send(connection, deleting, {"a_key": each})
+
+    def clear_former_holders(self, connection: Connection, keys: Sequence[str]) -> None:
+        """Update row by row, for the reason of `delete_rows`."""
+        for each in keys:
+            send(connection, _CLEAR_FORMER_HOLDER, {"a_key": each})
 
     def release_holds(
         self, connection: Connection, session: str, token: int | None, *, has_records: bool
@@ -309,5 +314,8 @@ def _build_release_queries(which: sa.ColumnElement[bool]) -> tuple[sa.Select[Any
     )
 
 
+_CLEAR_FORMER_HOLDER: Final = (
+    sa.update(locks).where(locks.c.key == sa.bindparam("a_key")).values(session=inline(NO_FLAGS))
+)
 _RELEASE_ALL_HOLDS: Final = _build_release_queries(statements.IS_HELD_BY_SESSION)
 _RELEASE_ONE_HOLD: Final = _build_release_queries(statements.IS_THE_HOLD)

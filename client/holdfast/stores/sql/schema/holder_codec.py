@@ -4,7 +4,7 @@
 | --- | --- | --- |
 | never held; the row was made to be locked | `never` | null |
 | held, for as long as the session lives | null | the id of the holder's session, or of a group's (`rows/groups.py`) |
-| free | how its last hold ended | that id, or the flags of the last hold, such as `!failed!resolved` |
+| free | how its last hold ended | that id, or the flags of the last hold, such as `!failed!resolved`, or none |
 
 Invariant: `ended` only gets values that earlier releases know, because they pass it on to their callers. Further details
 (completed, failed, resolved, a floor) are flags that replace the `session` of an ended hold. No release needs the id after the
@@ -35,6 +35,8 @@ _SEPARATOR: Final = "!"
 """The character before each flag. The id of a client's session cannot contain it."""
 _FLOOR_PREFIX: Final = "floor="
 
+NO_FLAGS: Final = ""
+"""The `session` of an ended hold that has no flag and no longer names its holder."""
 FAILED_FLAG: Final = f"{_SEPARATOR}failed"
 """The `session` of a hold that has failed and has no other flag, for statements that end a hold without `encode_last_hold`."""
 IS_COMPLETED: Final = locks.c.session.startswith(f"{_SEPARATOR}completed")
