@@ -75,6 +75,7 @@ class Side:
             }
         if name == "holders":  # of several keys, in no particular order
             value = sorted(value, key=lambda each: each["token"])
+            value = [each | {"ttl_ms": None} for each in value]  # the lock table does not report it
         if name == "forced" and type(value) is list:
             value = sorted(value)
         if isinstance(value, list | tuple):
