@@ -18,6 +18,7 @@ from holdfast.stores.sql.schema import tables
 from holdfast_jepsen.raw_calls import raw_call
 from kit.mysql import to_sqlalchemy_url
 from kit.waiting import until
+from stores.sql.sweeps import run_round
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -239,3 +240,17 @@ async def test_old_hold_shows_neither_the_time_nor_the_note_of_an_earlier_hold(o
         [holder] = (await new.read_lock("k")).holders
         assert (holder.token, holder.held, holder.context) == (token, 0.0, None)
         await old("release", "k")
+
+
+async def test_old_worker_locks_a_key_again_from_which_the_sweep_has_cleared_it(old, new, address):
+    token = await old("acquire", "held")
+    url = to_sqlalchemy_url(address.replace("mariadb://", "mysql://"))
+    with sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool).begin() as connection:
+        for _ in range(2):
+            run_round(connection)
+        cleared = sqlalchemy.select(tables.locks.c.key).where(tables.locks.c.session == "")
+        assert connection.scalars(cleared).all() == ["first"]
+    assert await old("list_locks") == ["held"]
+    assert await old("acquire", "first") > token
+    assert await old("read_previous_end", "first") == "released"
+    assert [each.key for each in (await new.list_locks()).locks] == ["first", "held"]
