@@ -184,11 +184,26 @@ async def test_force_with_lost_reply_stays_unknown_until_a_retry_is_answered(
 
         proxy.revive()
         await confirm.click()
-        await expect(dialog).to_contain_text("The hold has ended.")
+        await expect(dialog).to_contain_text("The hold has ended, but its process may still be working.")
         await expect(page.locator(".verdict")).to_contain_text("Free.")
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("store", ["sqlite"])
+async def test_long_hold_gets_the_advice_for_a_hang_although_nobody_waits(address, page):
+    async def lengthen_hold(route):
+        lock = await (await route.fetch()).json()
+        lock["holders"][0]["held_ms"] += 60_000
+        await route.fulfill(json=lock)
+
+    async with Workers(address) as workers, serve(address) as console:
+        await workers.hold("one", "report")
+        await page.route("**/locks/read*", lengthen_hold)
+        await page.goto(console.link("/lock/report"))
+        await expect(page.get_by_text("Nobody waits.").first).to_be_visible()
+        await expect(page.get_by_text("If this one hangs, stop it")).to_be_visible()
+
+
 @pytest.mark.parametrize("store", STORES)
 async def test_dialog_says_that_force_ends_one_permit_but_all_readers(store, address, page):
     async with Workers(address) as workers, serve(address, can_change=True) as console:
@@ -197,7 +212,7 @@ async def test_dialog_says_that_force_ends_one_permit_but_all_readers(store, add
             await workers.hold(owner, "catalogue", mode="shared")
         hf = await workers.connect("observer")
         for key, sentence, left in (
-            ("partner", "Its permit is free", ["two"]),
+            ("partner", "Its permit becomes free", ["two"]),
             ("catalogue", "So do all other shared holds", []),
         ):
             await page.goto(console.link(f"/lock/{key}"))

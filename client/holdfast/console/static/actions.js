@@ -31,7 +31,7 @@ export function forceRelease(lock, holder) {
     verb: "End the hold",
     run: async (reason, operator) => {
       const { floor } = await callApi("locks/force-release", { key: lock.key, token: holder.token, reason, operator });
-      return ["The hold has ended.", ...(isPermit ? [] : [describeFloor(floor, holder)])];
+      return ["The hold has ended, but its process may still be working.", ...(isPermit ? [] : [describeFloor(floor, holder)])];
     },
   };
 }
@@ -45,7 +45,7 @@ function describeEnding(lock, holder) {
 
 function describeSuccession({ waiters: [next] }, isPermit) {
   const unless = store ? "" : ", unless the old holder set on_unclean to close the key";
-  if (!next) return `${isPermit ? "Its permit" : "The lock"} is free${unless}.`;
+  if (!next) return `${isPermit ? "Its permit" : "The lock"} becomes free${unless}.`;
   return `${formatOwner(next)} is next${next.keys.length > 1 ? "" : " and gets the lock"}${unless}.`;
 }
 

@@ -183,7 +183,7 @@ function describeAlive(holder, lock, usualMs, passed, lease) {
     advice: [
       `${renewed} ${lock.queue_length > 0 ? `${pluralize(lock.queue_length, "request waits", "requests wait")} for it.` : "Nobody waits."}`,
       ...(usualMs === null ? [] : [`Holds of this lock usually last ${duration(usualMs)}.`]),
-      ...(store && lock.queue_length > 0 ? [`A process whose work hangs still renews its lease. If this one hangs, ${STOP_OR_FORCE}`] : []),
+      ...(store && (lock.queue_length > 0 || held > LONG_MS) ? [`A process whose work hangs still renews its lease. If this one hangs, ${STOP_OR_FORCE}`] : []),
     ],
     action: "force",
   };
