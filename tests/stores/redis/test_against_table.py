@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SEEDS = int(os.environ.get("HOLDFAST_TEST_REDIS_SEEDS", "8"))
-GATE_SEEDS = (0, 2)
+GATE_SEEDS = (2, 3)
 """Each of these sequences meets all of `STATES_TO_MEET`."""
 STEPS = 300
 START_SECONDS = 1_800_000_000
@@ -62,6 +62,7 @@ STATES_TO_MEET = {
     "a reader waited",
     "a permit waited",
     "a writer waited",
+    "a writer between readers",
     "a share of several keys",
     "a force of several holds",
     "after expired",
@@ -126,7 +127,7 @@ class Walk:
         self._deadlines: set[int] = set()
         self._sessions: dict[int, str] = {}
         self._session = ""
-        self._usual_terms = dict(zip(KEYS, (TERMS[1], TERMS[2], TERMS[2]), strict=True))
+        self._usual_terms = dict(zip(KEYS, (TERMS[1], TERMS[1], TERMS[2]), strict=True))
         self._requests: list[dict[str, Any]] = []
         self._grants: list[tuple[int, dict[str, Any]]] = []
         self._history: list[str] = []
@@ -156,6 +157,9 @@ class Walk:
         for lock in (await self._call("/locks/read", prefix="k/"))["locks"]:
             if len(lock["holders"]) > 1:
                 self.met.add(f"several {'permits' if lock['holders'][0]['limit'] else 'readers'}")
+            modes = [each["mode"] for each in (*lock["holders"][:1], *lock["waiters"][:2])]
+            if modes == ["shared", "exclusive", "shared"]:
+                self.met.add("a writer between readers")
 
     async def close_all(self) -> None:
         for session in self._sessions.values():

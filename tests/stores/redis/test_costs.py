@@ -10,6 +10,7 @@ import pytest
 
 import holdfast
 from holdfast.stores.redis import store as redis_store
+from holdfast.stores.redis.functions import PREFIX
 from holdfast.stores.redis.scripts import PASSED_WAITERS_MAX, SCRIPTS
 from holdfast.table.limits.definitions import REPORTED_HOLDERS_MAX
 from kit.raw import Raw
@@ -110,6 +111,17 @@ async def test_keys_of_expired_sessions_cost_only_the_first_listing(
     shift_deadlines(server, seconds=-200)
     assert len((await raw.client.list_locks()).locks) == PAGE
     assert await measure(server, raw.client.list_locks()) == alone
+
+
+async def test_keys_whose_rows_were_lost_cost_only_the_first_listing(
+    raw: Raw, server: redis.Redis
+) -> None:
+    await hold_keys(raw, "m/", PAGE)
+    alone = await measure(server, raw.client.list_locks(limit=PAGE))
+    await hold_keys(raw, "a/", 3 * PAGE)
+    server.delete(*server.keys(f"{PREFIX}k:a/*"))
+    assert len((await raw.client.list_locks(limit=PAGE)).locks) == PAGE
+    assert await measure(server, raw.client.list_locks(limit=PAGE)) == alone
 
 
 async def test_listing_and_shared_cycle_cost_no_more_as_a_group_grows_beyond_the_shown_holders(
