@@ -71,7 +71,7 @@ They follow the [cluster's rules](../guide/lock-types.md#shared-locks), with the
 
 | topic | behaviour |
 | --- | --- |
-| waiting readers | They enter one after the other, each in a transaction of its own. \
+| waiting readers and permits | They enter one after the other, each in a transaction of its own. \
 One that has died holds up those behind it until its lease ends. A new reader does not wait for them, unless a writer waits too. |
 | many holders | Each acquire and release counts the key's holders, and a renewal writes a row for each shared key of its client. \
 For more than about a thousand of either, use a cluster. |
@@ -91,7 +91,7 @@ They follow the [cluster's rules](../guide/lock-types.md#shared-locks) too, with
 | --- | --- |
 | a failover | It can lose the last grants. A semaphore can then have more holders than its limit until their next renewal, \
 and a permit has no fence that would stop them. |
-| waiting readers | They enter one after the other, each with a script of its own. \
+| waiting readers and permits | They enter one after the other, each with a script of its own. \
 One that has died can hold up those behind it for some seconds. \
 A new reader does not wait for them, unless a writer or more than 100 readers wait. |
 | many holders | One script renews all shared holds of a client, and one forces all readers of a key. \
