@@ -11,9 +11,8 @@ import pytest
 
 @pytest.fixture
 def parts(report):
-    """Return one real result of each part, which a test may change. `poolers` stands in for unpublished `semaphores`."""
-    parts = {name: runs[0] for name, runs in report.published.read().items()}
-    return {"semaphores": copy.deepcopy(parts["poolers"])} | parts
+    """Return one real result of each part, which a test may change."""
+    return {name: runs[0] for name, runs in report.published.read().items()}
 
 
 @pytest.fixture
@@ -56,14 +55,6 @@ def test_publishing_without_names_measures_every_part(report, parts, publish):
     assert publish() == 0
     assert list_new_parts(report) == set(parts)
     assert report.PAGE.read_text().count(", all parts: ") == 1
-
-
-def test_publishing_the_semaphores_fills_their_table_and_leaves_the_readme(report, publish):
-    readme = report.README.read_text()
-    assert publish("semaphores") == 0
-    assert list_new_parts(report) == {"semaphores"}
-    assert "| workers and limit | py-redis-semaphore | Holdfast |" in report.PAGE.read_text()
-    assert report.README.read_text() == readme
 
 
 def test_publishing_one_part_of_the_readme_measures_its_other_parts_too(report, publish):
