@@ -286,11 +286,11 @@ def override_wait(options: LockOptions, wait: Duration | Inherited | None) -> Lo
     """Return the options for one acquire with its own `wait`. Raise `ValueError` if that is invalid."""
     if wait is Inherited.FROM_LOCK:
         return options
-    if wait is True or wait is False:
-        raise ValueError(
-            f"wait must be a number of seconds, 0 or more, or None for no limit; not {wait}. {_MUTEX_HINT}"
-        )
     given: Any = wait  # `__post_init__` converts it to seconds
+    if isinstance(given, bool):
+        raise ValueError(  # noqa: TRY004 - like every other invalid wait
+            f"wait must be a number of seconds, 0 or more, or None for no limit; not {given}. {_MUTEX_HINT}"
+        )
     return replace(options, wait=given)
 
 
