@@ -5,9 +5,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from sqlalchemy import create_engine, event, func, insert, select, update
+from sqlalchemy import (
+    NullPool,
+    create_engine,
+    event,
+    func,
+    insert,
+    make_url,
+    select,
+    text,
+    true,
+    update,
+)
 
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import StoreAcquireRequest
@@ -18,7 +30,7 @@ from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.stores.sql.store import SqlStore
 from holdfast.testing.clock import VirtualClock, VirtualTime
-from kit.waiting import until
+from kit.waiting import block_until, until
 from stores.sql.sweeps import create_sweeper, make_due, run_batch, run_round
 
 pytestmark = pytest.mark.slow
@@ -166,6 +178,53 @@ def test_former_holder_that_takes_its_key_again_between_search_and_removal_keeps
     connection.execute(update(locks).where(locks.c.key == "a").values(token=2, ended=None))
     kind.remove(connection, batch, keys)
     assert read_sessions_of_keys(connection) == {"a": LIVE, "b": ""}
+
+
+@only_sqlite
+def test_each_transaction_clears_only_a_few_former_holders(connection, monkeypatch):
+    kind, parts = obsolete_rows.KINDS["former holders"], []
+    assert kind.keys_per_removal == obsolete_rows.CLEARED_ROWS_MAX
+
+    def remove(connection, batch, keys):
+        parts.append(keys)
+        kind.remove(connection, batch, keys)
+
+    smaller = kind._replace(remove=remove, keys_per_removal=2)
+    monkeypatch.setitem(obsolete_rows.KINDS, "former holders", smaller)
+    (token,) = get_dialect(connection).draw_tokens(connection, 1)
+    rows = [{"key": key} for key in "abcde"]
+    add_rows(connection, locks, rows, token=token, session=LIVE, ended="released")
+    for _ in range(2):
+        run_round(connection)
+    assert parts == [["a", "b"], ["c", "d"], ["e"]]
+    assert set(read_sessions_of_keys(connection).values()) == {""}
+
+
+@pytest.mark.parametrize(
+    "server",
+    [
+        pytest.param("mysql", marks=pytest.mark.needs("mysql_server")),
+        pytest.param("mariadb", marks=[pytest.mark.needs("mariadb_server"), pytest.mark.release]),
+    ],
+)
+def test_clearing_does_not_deadlock_with_the_close_of_the_former_holder(request, server):
+    """The close has locked the index entry of `a`, and waits for the row, which the sweep has locked."""
+    url = make_url(request.getfixturevalue(f"{server}_url")).set(drivername="mysql+pymysql")
+    engine = create_engine(url, poolclass=NullPool, isolation_level="READ COMMITTED")
+    with ThreadPoolExecutor(1) as pool, engine.connect() as closer, engine.connect() as sweeper:
+        dialect = get_dialect(sweeper)
+        dialect.prepare_tables(sweeper)
+        rows = [{"key": "a", "session": LIVE}, {"key": "b", "session": "another"}]
+        add_rows(sweeper, locks, rows, token=1, ended="released")
+        sweeper.commit()
+        free = obsolete_rows.select_unlocked(sweeper, locks.c.key, ["a", "b"], true())
+        closing = pool.submit(dialect.release_holds, closer, LIVE, None, has_records=True)
+        waits = text("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_current_waits'")
+        block_until(lambda: int(sweeper.execute(waits).one()[1]) > 0)
+        dialect.clear_former_holders(sweeper, free)
+        sweeper.commit()
+        assert closing.result(20) == []
+        assert read_sessions_of_keys(sweeper) == {"a": LIVE, "b": ""}
 
 
 @only_sqlite

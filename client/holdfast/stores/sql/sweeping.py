@@ -252,7 +252,10 @@ class Sweeper:
             evicted_token=progress.evicted_token, quiet_token=progress.quiet_token
         )
         keys, after = self._run_step(kind.find, batch, progress.cursors[name], read_only=True)
-        if not keys or not self._run_step(kind.remove, batch, keys):
+        size = kind.keys_per_removal or max(len(keys), 1)
+        parts = [keys[at : at + size] for at in range(0, len(keys), size)]
+        are_unfinished = [self._run_step(kind.remove, batch, part) for part in parts]
+        if not any(are_unfinished):
             progress.move_cursor(name, after)
 
     def _run_step(

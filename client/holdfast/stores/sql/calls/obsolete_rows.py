@@ -53,6 +53,8 @@ SURVEYED_ROWS: Final = 50_000
 """The most rows whose tokens one statement sorts."""
 HOLDS_CHECKED_PER_SESSION: Final = 100
 """An expired session with more rows than this in `holdfast_locks` is kept until they have been swept."""
+CLEARED_ROWS_MAX: Final = 50
+"""The rows that one transaction clears of their former holder. Their keys may be in daily use, and an acquire waits for it."""
 
 
 class Batch(NamedTuple):
@@ -81,10 +83,14 @@ class Found(NamedTuple):
 
 
 class RowKind(NamedTuple):
-    """The functions that find and remove one kind of obsolete row. `remove` returns True if it must be called again."""
+    """The functions that find and remove one kind of obsolete row. `remove` returns True if it must be called again.
+
+    Each call of `remove` is a transaction. It gets all keys of a batch, or `keys_per_removal` of them.
+    """
 
     find: Callable[[Connection, Batch, str], Found]
     remove: Callable[[Connection, Batch, list[str]], bool | None]
+    keys_per_removal: int | None = None
 
 
 def _read_window(
@@ -377,7 +383,7 @@ KINDS: Final = {
     "lost members": RowKind(_find_groups_with_lost_members, _remove_lost_members),
     "old forces": RowKind(_find_old_forces, _delete_forces),
     "ended holds": RowKind(_find_ended_holds, _delete_ended_holds),
-    "former holders": RowKind(_find_former_holders, _clear_former_holders),
+    "former holders": RowKind(_find_former_holders, _clear_former_holders, CLEARED_ROWS_MAX),
     "old requests": RowKind(_find_sessions_with_requests, _delete_requests),
     "old sessions": RowKind(_find_old_sessions, _delete_sessions),
     "drawn tokens": RowKind(_find_token_rows, _delete_token_rows),

@@ -43,7 +43,7 @@ from holdfast.stores.sql.mysql import signs, tables
 from holdfast.stores.sql.mysql.tables import token_rows
 from holdfast.stores.sql.schema import statements
 from holdfast.stores.sql.schema.holder_codec import NEVER_HELD, NO_FLAGS
-from holdfast.stores.sql.schema.tables import due_index, inline, locks, now_ms
+from holdfast.stores.sql.schema.tables import due_index, holder_index, inline, locks, now_ms
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -175,9 +175,23 @@ class MysqlDialect(Dialect):
             send(connection, deleting, {"a_key": each})
 
     def clear_former_holders(self, connection: Connection, keys: Sequence[str]) -> None:
-        """Update row by row, for the reason of `delete_rows`."""
-        for each in keys:
-            send(connection, _CLEAR_FORMER_HOLDER, {"a_key": each})
+        """Update row by row, for the reason of `delete_rows`, and skip a row whose entry in the index of holders is locked.
+
+        A closing session locks that entry first and the row second, so waiting for the entry would be a deadlock.
+        """
+        reading = sa.select(locks.c.key, locks.c.session, locks.c.token)
+        entries = [
+            send(
+                connection,
+                _LOCK_HOLDER_ENTRY,
+                {"a_key": key, "a_session": session, "a_token": token},
+            )
+            for key, session, token in connection.execute(
+                reading.where(locks.c.key.in_(keys))
+            ).all()
+        ]
+        for key in [each.key for rows in entries for each in rows]:
+            send(connection, _CLEAR_FORMER_HOLDER, {"a_key": key})
 
     def release_holds(
         self, connection: Connection, session: str, token: int | None, *, has_records: bool
@@ -314,6 +328,16 @@ def _build_release_queries(which: sa.ColumnElement[bool]) -> tuple[sa.Select[Any
     )
 
 
+_LOCK_HOLDER_ENTRY: Final = (
+    sa.select(locks.c.key)
+    .with_hint(locks, f"FORCE INDEX ({holder_index.name})", "mysql")
+    .where(
+        locks.c.session == sa.bindparam("a_session"),
+        locks.c.token == sa.bindparam("a_token"),
+        locks.c.key == sa.bindparam("a_key"),
+    )
+    .with_for_update(skip_locked=True)
+)
 _CLEAR_FORMER_HOLDER: Final = (
     sa.update(locks).where(locks.c.key == sa.bindparam("a_key")).values(session=inline(NO_FLAGS))
 )
