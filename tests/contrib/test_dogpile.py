@@ -118,6 +118,20 @@ def test_thread_that_started_a_background_refresh_waits_for_it(workers, rates, p
     assert (rates.calls, list(list_locks(workers))) == (["EUR"], [])
 
 
+def test_lost_lock_does_not_keep_dogpile_from_releasing_its_other_keys(workers):
+    hf = workers[0]["hf"]
+
+    def compute_after_losing_one(*keys):
+        first = list_locks(workers)[0]
+        hf.force_release(first.key, reason="stuck", operator="ops")
+        block_until(lambda: not hf.is_locked(first.key))
+        return keys
+
+    region, keys = workers[0]["region"], ["a", "b", "c"]
+    assert region.get_or_create_multi(keys, compute_after_losing_one) == keys
+    assert not any(map(region.key_is_locked, keys))
+
+
 def test_another_worker_computes_the_value_when_the_first_loses_its_lock(workers, rates, pool):
     pool.submit(workers[0]["exchange_rate"], "EUR")
     block_until(lambda: rates.calls)

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
 
 import pytest
 from hypothesis import given, settings
@@ -17,6 +18,8 @@ from hypothesis import strategies as st
 
 import holdfast
 from holdfast.contrib.mutex import Mutex
+from kit.proxy import Proxy
+from kit.waiting import until
 
 KEY = "reports/daily"
 NUMBERS = itertools.count()
@@ -77,6 +80,26 @@ def test_unreachable_store_raises_and_leaves_the_mutex_free(unreachable, argumen
         with pytest.raises(holdfast.Unreachable):
             mutex.acquire(*arguments)
         assert mutex.grant is None
+
+
+async def test_wait_that_times_out_while_the_store_is_down_raises(redis_url):
+    port = urlsplit(redis_url).port
+    async with holdfast.connect(redis_url) as other, Proxy(port) as proxy:
+
+        def wait_through_proxy():
+            address = redis_url.replace(f":{port}", f":{proxy.port}")
+            with holdfast.connect_sync(address, timeout=0.5) as client:
+                return Mutex(client, KEY).acquire(timeout=1.5)
+
+        async def is_awaited():
+            return (await other.read_lock(KEY)).queue_length == 1
+
+        async with other.lock(KEY):
+            waiting = asyncio.create_task(asyncio.to_thread(wait_through_proxy))
+            await until(is_awaited)
+            proxy.die()
+        with pytest.raises((holdfast.Unreachable, holdfast.UnknownOutcome)):
+            await waiting
 
 
 def test_key_in_doubt_raises_instead_of_returning_false(hf):

@@ -129,7 +129,8 @@ class Mutex:
             timeout: The longest wait in seconds. -1 and None wait without limit.
 
         Returns:
-            False only if somebody else has the lock. A blocking acquire without a timeout never returns False.
+            False only if somebody else has the lock, or is ahead in its queue. A blocking acquire without a timeout never
+            returns False.
 
         Raises:
             NotAcquired: The key is closed, or a wait without limit could never end, because the caller's own block holds the key.
@@ -167,8 +168,12 @@ class Mutex:
         self._slot.take().lock.__exit__(exc_type, exc, tb)
 
     def _acquire_until(self, deadline: float) -> _Acquired:
-        """Acquire the lock by `deadline`, or raise `NotAcquired`."""
+        """Acquire the lock by `deadline`, or raise `NotAcquired`.
+
+        The last try does not wait. A wait also times out if the store fails meanwhile, which shows no holder.
+        """
         while True:
+            is_last_try = BootClock.now() >= deadline
             try:
                 if (acquired := self._try_acquire(deadline)) is not None:
                     return acquired
@@ -178,7 +183,7 @@ class Mutex:
             except NotAcquired as refusal:
                 if refusal.code != Code.WAIT_TIMEOUT:
                     raise
-            if BootClock.now() >= deadline:
+            if is_last_try:
                 raise NotAcquired("the mutex is held", keys=(self._key,), code=Code.WAIT_TIMEOUT)
 
     def _try_acquire(self, deadline: float) -> _Acquired | None:
