@@ -32,7 +32,6 @@ def store(tmp_path, monkeypatch):
     [
         ("jobs/.*", "'.*' in it matches only itself; try jobs/"),
         ("jobs/%", "'%' in it matches only itself; try jobs/"),
-        ("jobs/{id}/run", "'{id}' in it matches only itself; try jobs/"),
         ("my jobs/?/*", "'?' in it matches only itself; try 'my jobs/'"),
         ("\x1b[2J*", r"'*' in it matches only itself; try '\x1b[2J'"),
         ("*", "'*' in it matches only itself; omit it for all keys"),
@@ -43,7 +42,7 @@ def test_hint_names_the_text_before_the_first_wildcard(prefix, ending, capsys):
     assert capsys.readouterr() == ("", f"holdfast: a prefix is plain text, so {ending}\n")
 
 
-@pytest.mark.parametrize("prefix", ["", "jobs/", "files/a%20b", "v1.2"])
+@pytest.mark.parametrize("prefix", ["", "jobs/", "files/a%20b", "v1.2", "a/{eu}/"])
 def test_plain_prefix_gets_no_hint(prefix, capsys):
     print_hint_if_pattern(prefix)
     assert capsys.readouterr() == ("", "")

@@ -28,6 +28,9 @@ def find_project_endpoints() -> str | None:
             f"cannot read the store from {module} ({reason}); run this beside manage.py, in the project's environment"
         )
         return None
+    if endpoints.startswith("memory:"):
+        print_warning(f"{module} keeps its locks in memory, where no other process can see them")
+        return None
     if _is_absent(endpoints):
         print_warning(f"the database of {module} has no store yet; its first lock creates one")
         return None
@@ -40,7 +43,9 @@ def _read_endpoints() -> str:
     from holdfast.contrib._django_client import read_store_settings
 
     address, _ = read_store_settings()
-    if isinstance(address, SqlUrl | SqlEngine):
+    if isinstance(address, SqlEngine):  # its arguments and hooks can lead elsewhere than its URL
+        raise TypeError("HOLDFAST_ADDRESS is an engine; give its database with --endpoints")
+    if isinstance(address, SqlUrl):
         return unpack_sqlalchemy_object(address)[0]
     return address if isinstance(address, str) else ",".join(address)
 

@@ -11,8 +11,8 @@ from typing import Final
 
 from holdfast.cli.output import print_notice
 
-_PATTERN_START: Final = re.compile(r"\.\*|[*?]|%$|\{\w*\}")
-"""A wildcard of a regular expression, a shell or SQL, or a field of a key template."""
+_PATTERN_START: Final = re.compile(r"\.\*|[*?]|%$")
+"""A wildcard of a regular expression, a shell or SQL. Braces are none, because real keys have them, as for Redis Cluster."""
 
 
 def print_hint_if_pattern(prefix: str) -> None:

@@ -26,7 +26,7 @@ _FOR_POSTGRESQL: Final = re.compile(
     r"host|hostaddr|port|dbname|database|user|password|passfile|service|servicefile|conninfo|dsn|options|replication"
     r"|(?:fallback_)?application_name|connect_timeout|tcp_user_timeout|target_session_attrs|load_balance_hosts"
     r"|channel_binding|\w+_protocol_version|(?:ssl|gss|krb|keepalives|oauth_|scram_)\w*|require(?:_auth|peer|ssl)"
-    r"|schema|direct|fence_floor"
+    r"|schema|direct|prepare|fence_floor"
 )
 """The `OPTIONS` that libpq or a Holdfast address knows. The others belong to Django, or to a backend that wraps Django's."""
 _FOR_MYSQL: Final = re.compile(

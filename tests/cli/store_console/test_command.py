@@ -216,6 +216,8 @@ async def test_django_settings_lead_to_the_projects_store(postgres_url, tmp_path
     [
         ("DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}}", "None\n.*has no store yet"),
         ("raise KeyError('SECRET_KEY')", "None\n.*cannot read the store from settings .KeyError"),
+        ("HOLDFAST_ADDRESS = 'memory://'", "None\n.*keeps its locks in memory"),
+        ("import sqlalchemy\nHOLDFAST_ADDRESS = sqlalchemy.create_engine('sqlite:///db')", "None\n.*is an engine; give its"),
         ("HOLDFAST_ADDRESS = ['http://a:1', 'http://b:1']", "http://a:1,http://b:1\n"),
         ("import sqlalchemy\nHOLDFAST_ADDRESS = sqlalchemy.make_url('redis://a/1')", "redis://a/1\n"),
     ],
