@@ -92,7 +92,7 @@ They follow the [cluster's rules](../guide/lock-types.md#shared-locks) too, with
 | a failover | It can lose the last grants. A semaphore can then have more holders than its limit until their next renewal, \
 and a permit has no fence that would stop them. |
 | waiting readers and permits | They enter one after the other, each with a script of its own. \
-One that has died can hold up those behind it for some seconds. \
+One that has died can hold up those behind it until its lease ends. \
 A new reader does not wait for them, unless a writer or more than 100 readers wait. |
 | many holders | One script renews all shared holds of a client, and one forces all readers of a key. \
 Redis does nothing else meanwhile. For more than about a thousand of either, use a cluster. |
