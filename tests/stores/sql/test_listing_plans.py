@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from holdfast.stores.sql.calls import reads
 from stores.sql.counted_work import list_closed, list_locks, name_keys, open_counted_store
 
 pytestmark = pytest.mark.slow
@@ -189,8 +190,12 @@ def read_all_pages(store, listing, limit):
     return keys + page
 
 
-def test_pages_have_exactly_the_wanted_keys_however_these_are_spread(store):
+@pytest.mark.parametrize("listed_sessions_max", [0, reads.LISTED_SESSIONS_MAX])
+def test_pages_have_exactly_the_wanted_keys_however_these_are_spread(
+    store, monkeypatch, listed_sessions_max
+):
     """The wanted keys are dense under some prefixes and rare under others, so a search changes its way in the middle of a page."""
+    monkeypatch.setattr(reads, "LISTED_SESSIONS_MAX", listed_sessions_max)
     chance = random.Random(1)  # noqa: S311
     share_by_prefix = {"a/": 0.5, "a/~": 0.01, "a0": 1, "b%": 0, "bé": 0.1, "é": 0.02, "支": 0.3}
     wanted, others = [], []
