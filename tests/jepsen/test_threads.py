@@ -4,12 +4,15 @@
 """
 
 import os
+import re
 import subprocess
 import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
+import holdfast
 from holdfast.blocking.driver import BlockingDriver
 from holdfast.blocking.loop_thread import LoopThread
 from holdfast.sessions.hold import ClientHold
@@ -28,6 +31,20 @@ ERRORS = ("ClientClosed", "LockLost", "NotAcquired", "InDoubt", "UnknownOutcome"
 pytestmark = pytest.mark.filterwarnings(
     "ignore:coroutine .* was never awaited:RuntimeWarning", "ignore:unclosed <:ResourceWarning"
 )
+
+
+def test_harness_knows_every_mutex_under_which_it_may_switch_threads():
+    """A switch under a real mutex hangs the scheduler at a rare seed. Give a new one a `ScheduledLock`, and list it here."""
+    package = Path(holdfast.__file__).parent
+    mutexes = Counter(
+        path.relative_to(package).as_posix()
+        for path in package.rglob("*.py")
+        if workload._is_traced(str(path))
+        for _ in re.findall(r"threading\.(?:R?Lock|Condition)[()]", path.read_text())
+    )
+    replaced = {"blocking/client.py": 2, "locking/core.py": 1, "sessions/lost_locks.py": 1}
+    with_timeout, only_for_unpickled = "blocking/thread_streams.py", "blocking/loop_thread.py"
+    assert mutexes == replaced | {with_timeout: 1, only_for_unpickled: 1}
 
 
 @pytest.mark.slow

@@ -223,6 +223,7 @@ class _Run:
             # After `close`, a transaction's release takes this lock on a second loop. A real lock would stop the scheduler.
             cores: Any = self.client._ensure_loop_thread().client._cores
             cores._mutex = ScheduledLock(scheduler)
+            cores.holds.lost.mutex = ScheduledLock(scheduler)  # callers share it after a loss
             if rng.random() < DIRECT_STREAMS_CHANCE:
                 parents: Any = self.network.parents
                 self.client._ensure_loop_thread().driver._streams._parents = parents
