@@ -332,7 +332,6 @@ async def list_leader_last(server: Server) -> str:
 async def measure_typescript(run: Run) -> None:
     require_program("npm")
     ours = typescript.build_client(run.directory)
-    released = typescript.build_released_client(run.directory)
     etcd3, etcd3_version = typescript.install_etcd3(run.directory)
     cluster, peer = await run.start_holdfast(), await run.start(etcd.Server())
     run.result["versions"] |= {"Node.js": typescript.read_node_version(), "etcd3": etcd3_version}
@@ -344,7 +343,6 @@ async def measure_typescript(run: Run) -> None:
         contenders = {
             "typescript": connect_node(run, cluster, ours, nodes, "lock", shape),
             "etcd3": connect_node(run, peer, etcd3, etcd_leader, "etcd-lease", shape),
-            "released": connect_node(run, cluster, released, nodes, "lock", shape),
             "etcd3-lock": connect_node(run, peer, etcd3, etcd_leader, "etcd-lock", shape),
             "python": connect("holdfast", cluster, shape),
         }

@@ -2,7 +2,7 @@
 
     python bench/report.py     rewrite the figures of both pages from bench/results/published.json
 
-A result maps the name of each part to its measurements. The page has one pair of markers for each part. Targets and CPU times
+A result maps the name of each part to its measurements. The page has one pair of markers for each part. CPU times
 appear only in the terminal.
 """
 
@@ -37,18 +37,8 @@ PAYMENTS: Final = {
     "postgres-keep": "the same with `keep=True` and `verify=True`",
 }
 MYSQL_SERVERS: Final = {"mysql-once": "MySQL", "mariadb-once": "MariaDB"}
-STORE_SHAPES: Final = ("1 process", "8 processes", "8 processes on one key")
-STORE_TARGETS: Final = {
-    "PostgreSQL": (0.6, 0.45, 0.4),
-    "MySQL": (0.26, 0.19, 0.2),
-    "SQLite": (0.33, 0.28, 0.4),
-    "Redis": (0.6, 0.6, 0.5),
-}
-"""The least ratio to the plain lock, for each of `STORE_SHAPES`."""
-TYPESCRIPT_RELEASE: Final = "0.6.0"
 TYPESCRIPT_CLIENTS: Final = {
     "typescript": "the TypeScript client",
-    "released": f"the TypeScript client of {TYPESCRIPT_RELEASE}",
     "python": "Python's asynchronous client",
     "etcd3": "etcd3, two transactions under one lease",
     "etcd3-lock": "etcd3's `lock()`",
@@ -70,14 +60,10 @@ FAST_PATH_LOADS: Final = {
 
 
 class DatacenterLoad(NamedTuple):
-    """A row of the part `datacenter`: the median latency at `rate` arrivals a second, or without a rate, the cycles a second.
-
-    `target` is a ratio to etcd: an upper bound for a latency, and a lower bound for cycles.
-    """
+    """A row of the part `datacenter`: the median latency at `rate` arrivals a second, or without a rate, the cycles a second."""
 
     processes: int
     rate: int | None
-    target: float
 
     def divide_by_etcd(self, row: Part) -> float:
         """Return the quotient of Holdfast's figure and etcd's."""
@@ -86,12 +72,12 @@ class DatacenterLoad(NamedTuple):
 
 
 DATACENTER_LOADS: Final = {
-    "acquire, p50, at 50 a second": DatacenterLoad(8, 50, 0.9),
-    "acquire, p50, at 200 a second": DatacenterLoad(16, 200, 0.6),
-    "acquire, p50, at 400 a second": DatacenterLoad(32, 400, 0.6),
-    "lock cycles a second, 1 process": DatacenterLoad(1, None, 1.1),
-    "lock cycles a second, 4 processes": DatacenterLoad(4, None, 1.5),
-    "lock cycles a second, 32 processes": DatacenterLoad(32, None, 2.2),
+    "acquire, p50, at 50 a second": DatacenterLoad(8, 50),
+    "acquire, p50, at 200 a second": DatacenterLoad(16, 200),
+    "acquire, p50, at 400 a second": DatacenterLoad(32, 400),
+    "lock cycles a second, 1 process": DatacenterLoad(1, None),
+    "lock cycles a second, 4 processes": DatacenterLoad(4, None),
+    "lock cycles a second, 32 processes": DatacenterLoad(32, None),
 }
 README_PARTS: Final = ("datacenter", "shapes", "sustained", "stores", "failover")
 """The parts whose figures stand together in the README. They are published only together, so that they come from the same runs."""
@@ -111,8 +97,6 @@ RECONNECT_EVENTS: Final = {
     "restart": "all nodes restart in turn",
     "silence": "leader silent",
 }
-RECONNECT_TARGETS: Final = {"kill": 8, "step-down": 8, "restart": 6, "silence": 6}
-"""The least fleet, as a multiple of that of 0.7.0."""
 QUIET_ACQUIRES: Final = {"first": "the very first acquire", "rare": "a later, rare acquire"}
 
 
@@ -457,74 +441,12 @@ def render_runs(runs: Runs) -> str:
     )
 
 
-def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, float]]:
-    """Yield each measured target as its name, the figure, "at least" or "at most", and the bound."""
-    for title, row in results.get("datacenter", {}).get("comparisons", {}).items():
-        load = DATACENTER_LOADS[title]
-        side = "at most" if load.rate else "at least"
-        yield f"datacenter: {title}: holdfast to etcd", load.divide_by_etcd(row), side, load.target
-    for event, row in results.get("reconnect", {}).get("fleets", {}).items():
-        if (ratio := row.get("this-tree", {}).get("to_baseline")) is not None:
-            yield (
-                f"reconnect: {event}: to the baseline",
-                ratio,
-                "at least",
-                RECONNECT_TARGETS[event],
-            )
-    for part, shape, ours, theirs, bound in (
-        ("shapes", "32 processes", "holdfast", "redis", 1.0),
-        ("shapes", "32 processes", "holdfast", "etcd", 3.3),
-        ("shapes", "32 threads", "holdfast", "redis", 1.5),
-        ("shapes", "256 tasks", "holdfast", "redis", 1.3),
-        ("production", "64 tasks", "restricted", "default", 0.95),
-        ("typescript", "1 task", "typescript", "etcd3", 0.95),
-        ("typescript", "64 tasks", "typescript", "etcd3", 2.0),
-        ("once", "32 processes", "once", "cycle", 0.8),
-        ("payments", "16 processes", "cluster-payment", "dbos", 3.0),
-        ("payments", "16 processes", "postgres-payment", "dbos", 2.0),
-        *(
-            ("stores", f"{store}, {shape}", "holdfast", "peer", target)
-            for store, targets in STORE_TARGETS.items()
-            for shape, target in zip(STORE_SHAPES, targets, strict=True)
-        ),
-        ("payments", "16 processes", "cluster-keep", "dbos", 5.0),
-        *(("payments", "16 processes", name, "postgres-once", 0.5) for name in MYSQL_SERVERS),
-    ):
-        if ours in (row := results.get(part, {}).get("comparisons", {}).get(shape, {})):
-            yield (
-                f"{shape}: {ours} to {theirs}",
-                compute_ratio(row[ours], row[theirs])[1],
-                "at least",
-                bound,
-            )
-    if row := results.get("shapes", {}).get("comparisons", {}).get("32 processes"):
-        ours, theirs = row["holdfast"], row["redis"]
-        yield (
-            "CPU of the blocking client to redis-py's",
-            ours["client_us"] / theirs["client_us"],
-            "at most",
-            0.5,
-        )
-        yield "MiB of a client process", ours["client_mib"], "at most", 38
-
-
 def render_terminal(results: dict[str, Part]) -> str:
-    """Return the tables of all parts, the targets and the caveats."""
+    """Return the tables of all parts, and the caveats."""
     blocks = [
         "Cycles a second (CPU per cycle in µs: clients + servers); ratios are medians (quartiles)."
     ]
     blocks += [RENDERERS[name](part) for name, part in results.items()]
-    targets = [
-        [
-            name,
-            f"{figure:.2f}",
-            f"{side} {bound}",
-            "yes" if (figure >= bound if side == "at least" else figure <= bound) else "NO",
-        ]
-        for name, figure, side, bound in list_targets(results)
-    ]
-    if targets:
-        blocks.append(format_table(["figure", "measured", "target", "reached"], targets))
     return "\n\n".join([*blocks, *list_caveats(results), *list_disturbances(results)])
 
 

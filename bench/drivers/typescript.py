@@ -1,4 +1,4 @@
-"""The Node.js contenders: the TypeScript client of this tree and of an earlier release, and the npm package etcd3.
+"""The Node.js contenders: the TypeScript client of this tree, and the npm package etcd3.
 
 Each is built or installed in a folder of the run, so nothing but the benchmark depends on etcd3.
 """
@@ -20,8 +20,6 @@ from rounds import LATE_SECONDS_MAX, Load, Window
 from drivers.clients import TTL_SECONDS
 
 SOURCE: Final = FOLDER.parent / "client" / "typescript"
-RELEASE_COMMIT: Final = "778f2507"
-"""The commit of `report.TYPESCRIPT_RELEASE`."""
 INSTALL_SECONDS_MAX: Final = 300.0
 NPM_CI: Final = ("npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")
 
@@ -40,16 +38,6 @@ def build_client(directory: Path) -> Path:
     folder = directory / "client"
     shutil.copytree(SOURCE, folder, ignore=shutil.ignore_patterns("node_modules", "dist"))
     _run(folder, *NPM_CI)  # which also builds the package
-    return folder / "dist" / "index.js"
-
-
-def build_released_client(directory: Path) -> Path:
-    """Build the client of `RELEASE_COMMIT` below `directory`, and return its entry point."""
-    archive, folder = directory / "released.tar", directory / "released"
-    _run(FOLDER.parent, "git", "archive", "-o", archive, f"{RELEASE_COMMIT}:client/typescript")
-    folder.mkdir()
-    _run(folder, "tar", "-xf", archive)
-    _run(folder, *NPM_CI)
     return folder / "dist" / "index.js"
 
 

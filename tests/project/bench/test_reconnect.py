@@ -197,7 +197,6 @@ def test_table_shows_the_ratio_the_smallest_failure_and_results_beyond_the_ladde
     assert f"| Holdfast 0.7.0 | 320: {LOST} | 250 | 1.0 | 2.0 |" in text
     assert f"| etcd | 20: {LOST} | none |  |  |" in text
     assert "| the very first acquire | 2.5 / 3.0 | 2.0 / 4.0 | +0.5 |" in text
-    assert "kill: to the baseline | 32.00 | at least 8 | yes |" in text
 
 
 def test_table_says_why_etcd_was_not_measured(report) -> None:

@@ -52,19 +52,15 @@ def test_the_readme_shows_the_rows_in_which_holdfast_is_slower(report: Any) -> N
     assert "| lock cycles a second, 1 process | 900 | 200 | 1,000 |" in report.README.read_text()
 
 
-def test_datacenter_targets_bound_latencies_from_above_and_rates_from_below(report: Any) -> None:
+def test_datacenter_table_divides_latencies_and_rates_by_those_of_etcd(report: Any) -> None:
     text = report.render_terminal({"datacenter": datacenter(report)})
-    assert "at 50 a second: holdfast to etcd | 0.80 | at most 0.9 | yes |" in text
-    assert "at 200 a second: holdfast to etcd | 0.80 | at most 0.6 | NO |" in text
-    assert "1 process: holdfast to etcd | 1.20 | at least 1.1 | yes |" in text
-    assert "4 processes: holdfast to etcd | 1.20 | at least 1.5 | NO |" in text
+    assert "at 50 a second, ms | 8.0 | 10.0 | 2.0 | 0.80 |\n| p99 | 24.0 | 30.0 | 6.0 |" in text
+    assert "1 process | 120 | 100 | 300 | 1.20 |" in text
     assert "Other programs" not in text
 
 
-def test_terminal_report_shows_missed_targets_and_cpu_used_by_other_programs(report: Any) -> None:
+def test_terminal_report_shows_cpu_used_by_other_programs(report: Any) -> None:
     text = report.render_terminal({"shapes": shapes(etcd=summary(200, 200, other_cores=0.4))})
-    assert "| 32 processes: holdfast to redis | 0.90 | at least 1.0 | NO |" in text
-    assert "| 32 processes: holdfast to etcd | 4.50 | at least 3.3 | yes |" in text
     assert "Other programs used up to 0.40 cores during `shapes`." in text
 
 
@@ -73,32 +69,22 @@ def test_cpu_ratio_of_a_store_counts_clients_and_servers(report: Any) -> None:
     assert report.render_stores({"comparisons": {"SQLite": row}}).endswith("| 0.25 |")
 
 
-def test_store_is_compared_with_its_target_for_new_keys_or_for_one_key(report: Any) -> None:
-    row = {"holdfast": summary(30, 30), "peer": summary(100, 100)}
-    titles = ("SQLite, 8 processes", "SQLite, 8 processes on one key")
-    text = report.render_terminal({"stores": {"comparisons": dict.fromkeys(titles, row)}})
-    assert "| SQLite, 8 processes: holdfast to peer | 0.30 | at least 0.28 | yes |" in text
-    assert "| SQLite, 8 processes on one key: holdfast to peer | 0.30 | at least 0.4 | NO |" in text
-
-
-def test_payment_on_a_cluster_is_compared_with_three_times_the_rate_of_dbos(report: Any) -> None:
+def test_payment_on_a_cluster_is_compared_with_dbos(report: Any) -> None:
     row = dict.fromkeys(report.PAYMENTS, summary(290, 290)) | {"dbos": summary(100, 100)}
     part = {"versions": {"DBOS": "3", "PostgreSQL": "15"}, "comparisons": {"16 processes": row}}
     text = report.render_terminal({"payments": part})
     assert "| `payment` on three nodes | 290 (100 + 200) | 2.90 (2.90 to 2.90) |" in text
     assert "| `payment` on PostgreSQL | 290 (100 + 200) |" in text
-    assert "| 16 processes: cluster-payment to dbos | 2.90 | at least 3.0 | NO |" in text
 
 
-def test_once_on_mysql_is_compared_with_half_its_rate_on_postgresql(report: Any) -> None:
+def test_once_on_mysql_is_compared_with_its_rate_on_postgresql(report: Any) -> None:
     row = dict.fromkeys(report.PAYMENTS, summary(300, 300)) | {"dbos": summary(100, 100)}
     row |= {"mysql-once": summary(120, 120), "mariadb-once": summary(180, 180)}
     versions = {"DBOS": "3", "PostgreSQL": "15", "MySQL": "9", "MariaDB": "10"}
     part = {"versions": versions, "comparisons": {"16 processes": row}}
     text = report.render_terminal({"payments": part})
     assert "on MySQL 9 | 120 (100 + 200) | 1.20 (1.20 to 1.20) | 0.40 (0.40 to 0.40) |" in text
-    assert "mysql-once to postgres-once | 0.40 | at least 0.5 | NO |" in text
-    assert "mariadb-once to postgres-once | 0.60 | at least 0.5 | yes |" in text
+    assert "on MariaDB 10 | 180 (100 + 200) | 1.80 (1.80 to 1.80) | 0.60 (0.60 to 0.60) |" in text
 
 
 def test_payment_cycle_fails_if_a_stored_outcome_spares_it_the_work(
