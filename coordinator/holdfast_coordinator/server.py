@@ -12,13 +12,13 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
 import structlog
 
 from holdfast.runtime.boot_clock import boot_ns
+from holdfast.runtime.wall_clock import wall_time_ms
 from holdfast.table.formats.levels import HIGHEST_LEVEL, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.config import Address, ClusterConfig, NodeConfig
@@ -400,11 +400,6 @@ def _reveal_secrets(config: ClusterConfig) -> tuple[bytes, bytes | None]:
 def _derive_session_ref_key(config: ClusterConfig) -> bytes:
     """Return the key used to hash session ids for display. It is derived from the cluster secret, so all nodes get the same key."""
     return config.cluster.encode() + config.secret.reveal()
-
-
-def wall_time_ms() -> int:
-    """Return Unix time in milliseconds, for timestamps in the event log and for the Redis port's EXPIREAT."""
-    return time.time_ns() // 1_000_000
 
 
 def _uvloop_factory_if_installed() -> Callable[[], asyncio.AbstractEventLoop] | None:

@@ -247,7 +247,7 @@ class Endpoint(BaseHTTPRequestHandler):
             self._write(account, form)
 
     def _write(self, account: Account, form: Json) -> None:
-        key = self.headers.get("Idempotency-Key") or f"none-{time.monotonic_ns()}"
+        key = self.headers.get("Idempotency-Key") or f"none-{time.monotonic_ns()}"  # noqa: TID251 - only a unique name
         with account.mutex:
             fault = account.faults.popleft() if account.faults else ""
             # The rate limiter comes before the idempotency layer, so a 429 is not replayed.

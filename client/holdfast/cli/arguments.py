@@ -18,6 +18,7 @@ from click.types import FloatRange, StringParamType
 
 from holdfast.cli.output import print_warning
 from holdfast.cli.streams import STANDARD_INPUT, STANDARD_OUTPUT, is_standard_output
+from holdfast.runtime.wall_clock import utc_now
 from holdfast.text.spelling import normalize_text
 from holdfast.wire import MS_PER_SECOND
 
@@ -172,7 +173,7 @@ def _parse_timestamp(text: str) -> datetime | None:
     whole = text.partition(".")[0]
     try:
         if _DURATION.fullmatch(text):
-            now = datetime.now(UTC).timestamp()
+            now = utc_now().timestamp()
             return datetime.fromtimestamp(max(0.0, now - _sum_duration(text)), UTC)
         if text.replace(".", "", 1).isdecimal() and len(whole) != DATE_DIGITS:
             if len(whole) == MILLISECOND_DIGITS:

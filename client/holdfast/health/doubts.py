@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from dataclasses import asdict, dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.errors import HoldfastError, NotAllowed, Unsuitable
@@ -19,6 +19,7 @@ from holdfast.health.reconcilers import covers_all_keys, find_reported_summary
 from holdfast.payments.description import describe_payment
 from holdfast.results.records import ms_to_seconds
 from holdfast.runtime.durations import format_duration
+from holdfast.runtime.wall_clock import utc_now
 
 if TYPE_CHECKING:
     from holdfast.client import AsyncClient
@@ -125,7 +126,7 @@ async def read_store_doubts(client: AsyncClient) -> Doubts | None:
 async def _list_doubts(client: AsyncClient, *, with_pending: bool) -> Doubts:
     found: list[KeyInDoubt] = []
     payments: Counter[str] = Counter()
-    now, pending, is_complete = datetime.now(UTC), 0, True
+    now, pending, is_complete = utc_now(), 0, True
     try:
         async with asyncio.timeout(LISTING_SECONDS_MAX):
             async for closed in client.all_closures(by="in_doubt"):

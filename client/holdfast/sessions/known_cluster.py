@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import functools
 import re
-import time
 from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.runtime.clock import BootClock, Clock
 from holdfast.runtime.logs import log
+from holdfast.runtime.wall_clock import wall_time_ns
 
 SHARED_MEMORIES_MAX: Final = 256
 """The maximum number of combinations of endpoints and bearer token for which a process remembers a cluster id."""
@@ -36,7 +36,7 @@ class KnownCluster:
         """Return the time since the cluster last told its id, if known. The wall clock covers a paused virtual machine."""
         if self.id is None or (heard := self._heard_at) is None:
             return None
-        return round(max(self.clock.now() - heard[0], (time.time_ns() - heard[1]) / 1e9) * 1e3)
+        return round(max(self.clock.now() - heard[0], (wall_time_ns() - heard[1]) / 1e9) * 1e3)
 
     def learn(self, named: str | None, told: str | None, sent_at: float) -> None:
         """Remember the cluster id from a response (`told`), if the id sent in the request (`named`) is still the remembered one."""
@@ -48,7 +48,7 @@ class KnownCluster:
                     "Without a restore or an import, its fences began again"
                 )
         if told is not None and told == self.id:
-            self._heard_at = (sent_at, time.time_ns() - round((self.clock.now() - sent_at) * 1e9))
+            self._heard_at = (sent_at, wall_time_ns() - round((self.clock.now() - sent_at) * 1e9))
 
     def report_replacement(self, endpoint: str) -> None:
         """Log an error, once, saying that `endpoint` now belongs to a different cluster than the one this process used before."""

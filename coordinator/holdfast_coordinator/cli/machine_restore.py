@@ -19,7 +19,7 @@ import os
 import shutil
 import subprocess
 from contextlib import ExitStack, closing
-from datetime import UTC, date, datetime
+from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -32,6 +32,7 @@ from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.output import print_notice
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.protocol.decoding import decode_response
+from holdfast.runtime.wall_clock import utc_now
 from holdfast.runtime.whole_file import create_whole_file
 from holdfast.table.incarnations import INCARNATION_MAX
 from holdfast_coordinator.cli import config_loading
@@ -172,7 +173,7 @@ def _restore_node(
         installed = 0  # another node of this machine may have just set it
     used = max(config.incarnation, installed, last, _read_incarnation(copy))
     reports = asyncio.run(_fetch_reports(config, node))
-    incarnation = choose_incarnation(origin, used, datetime.now(UTC).date(), reports)
+    incarnation = choose_incarnation(origin, used, utc_now().date(), reports)
     config = dataclasses.replace(config, incarnation=incarnation)
 
     staging = target.with_name(f"{node}.restoring")

@@ -12,11 +12,11 @@ import logging
 import ssl
 import stat
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.wall_clock import utc_now
 from holdfast.text import pem_files
 from holdfast.text.file_reloader import FileReloader
 from holdfast.text.pem_files import PemError
@@ -134,7 +134,7 @@ def raise_if_refused_for_dates(error: ssl.SSLCertVerificationError, certificate:
         return
     detail = (
         f"or one of its issuers is refused: {error.verify_message}. The clock of this machine shows "
-        f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC; set the clock if that is wrong"
+        f"{utc_now():%Y-%m-%d %H:%M:%S} UTC; set the clock if that is wrong"
     )
     if error.verify_code == _EXPIRED:
         raise CertificateError(

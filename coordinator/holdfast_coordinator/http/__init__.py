@@ -1,8 +1,8 @@
 """Version 1 of the coordinator's HTTP API, as specified by `openapi.yaml`.
 
 `server` accepts connections, `auth` checks credentials and rights, `routes` holds the request handlers, and `stream`
-serves the WebSocket protocol. Request and response types are in `holdfast.protocol`. The package reaches the node only
-through `NodePort` and has no dependency on Raft.
+serves the WebSocket protocol. Request and response types are in `holdfast.protocol`. The package reaches the node
+through `NodePort`, and imports nothing from `raft`.
 
 Mistakes to avoid:
 * Applying read rights to the result of a query. Its order, selection and truncation would still reveal keys that the caller may not

@@ -80,8 +80,8 @@ def shop(request, monkeypatch, tmp_path):
     url = f"sqlite:///{tmp_path}/locks.db" if is_file else "memory://outage"
     monkeypatch.setattr(store, "_tables", {})
     monkeypatch.setattr(batch_resolution, "RETRY_DELAYS_SECONDS", (0, 0))
-    wall_ms = store._wall_ms
-    monkeypatch.setattr(store, "_wall_ms", lambda: wall_ms() - Shop.hours_ago * 3_600_000)
+    wall_ms = store.wall_time_ms
+    monkeypatch.setattr(store, "wall_time_ms", lambda: wall_ms() - Shop.hours_ago * 3_600_000)
     for module in (connection, history, lock_runner):
         monkeypatch.setattr(module, "connect", lambda *_, **__: holdfast.connect(url))
     with holdfast.connect_sync(url, owner="worker") as client:

@@ -24,7 +24,7 @@ def held_from_monday_to_wednesday(monkeypatch: pytest.MonkeyPatch) -> None:
     now = ["2026-11-23T09:00Z"]
     monkeypatch.setattr(store, "_tables", {})
     monkeypatch.setattr(
-        store, "_wall_ms", lambda: int(datetime.fromisoformat(now[0]).timestamp()) * 1_000
+        store, "wall_time_ms", lambda: int(datetime.fromisoformat(now[0]).timestamp()) * 1_000
     )
     for module in (connection, history):
         monkeypatch.setattr(module, "connect", lambda _: holdfast.connect(URL))

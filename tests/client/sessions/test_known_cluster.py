@@ -14,8 +14,8 @@ OWN, OTHER = "a" * 32, "b" * 32
 @pytest.fixture
 def clocks(monkeypatch):
     clocks = SimpleNamespace(boot=100, wall=1_700_000_000)
-    clocks.now, clocks.time_ns = lambda: clocks.boot, lambda: clocks.wall * 10**9
-    monkeypatch.setattr(known_cluster, "time", clocks)
+    clocks.now = lambda: clocks.boot
+    monkeypatch.setattr(known_cluster, "wall_time_ns", lambda: clocks.wall * 10**9)
     return clocks
 
 

@@ -10,7 +10,6 @@ import signal
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -52,6 +51,7 @@ from holdfast.cli.records.record_transfer import (
 )
 from holdfast.portable import IMPORT_CONFLICTS, ImportOutcome, PortableRecord
 from holdfast.runtime.durations import format_duration
+from holdfast.runtime.wall_clock import utc_now
 from holdfast.runtime.whole_file import create_whole_file
 from holdfast.stores.address import mask_passwords
 from holdfast.table.limits.definitions import INCARNATION_BITS
@@ -170,7 +170,7 @@ def _write_export(
 ) -> dict[str, int]:
     """Write the records under `prefix` to `stream`. Return the record counts and the source's fencing token high-water mark."""
     progress, results, doubts = Progress(), 0, 0
-    started = format_time(datetime.now(UTC))
+    started = format_time(utc_now())
     pages = read_pages(pool, prefix, is_cluster=_is_cluster(endpoints))
     first = next(pages)
     header = Header(

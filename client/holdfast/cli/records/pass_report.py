@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 import traceback
 from collections import Counter, OrderedDict
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 from holdfast.cli.formatting import format_time
 from holdfast.cli.output import Progress, print_json, print_line, print_notice
+from holdfast.runtime.wall_clock import utc_now
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -52,7 +52,7 @@ class PassReporter:
         if not (news or (self._is_first and is_complete)):
             return
         self._is_first = False
-        now = format_time(datetime.now(UTC))
+        now = format_time(utc_now())
         counts = {
             "settled": sum(each.outcome in ("settled", "declined") for each in keys),
             "reopened": sum(each.outcome == "reopened" for each in keys),

@@ -10,7 +10,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,6 +18,7 @@ from holdfast.protocol.calls import problem_for_outcome
 from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.threads import DaemonThreadPool
+from holdfast.runtime.wall_clock import wall_time_ms
 from holdfast.stores.base import session_ref
 from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.memory.counter_file import CounterFile
@@ -76,14 +76,9 @@ def get_memory_node(url: str) -> MemoryNode:
     name = str(path.resolve()) if path is not None else url.partition("://")[2]
     with _tables_mutex.get():
         if name not in _tables:
-            counter = None if path is None else CounterFile(path.resolve(), _wall_ms())
-            _tables[name] = MemoryNode(BootClock(), wall_ms=_wall_ms, counter=counter)
+            counter = None if path is None else CounterFile(path.resolve(), wall_time_ms())
+            _tables[name] = MemoryNode(BootClock(), wall_ms=wall_time_ms, counter=counter)
         return _tables[name]
-
-
-def _wall_ms() -> int:
-    """Return the Unix time in milliseconds. Leases never depend on it."""
-    return time.time_ns() // 1_000_000
 
 
 class _ForkReset:

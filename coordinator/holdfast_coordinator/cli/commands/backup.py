@@ -12,7 +12,6 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
@@ -27,6 +26,7 @@ from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_verified, print_warning
 from holdfast.connection.transport import NotSent
 from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE
+from holdfast.runtime.wall_clock import utc_now
 from holdfast.wire import Code
 from holdfast_coordinator.cli.backup_folder import lock_backup_folder
 from holdfast_coordinator.cli.backup_pipe import DeliveryError, deliver_backup
@@ -210,7 +210,7 @@ def _back_up_into_folder(
         source.unlink(missing_ok=True)
         found = _back_up_cluster(endpoints, source)
         cluster = found["cluster_id"] or found["cluster"]  # older format levels have no id
-        file = folder.choose_name(cluster, found["index"], datetime.now(UTC))
+        file = folder.choose_name(cluster, found["index"], utc_now())
         if pipe is not None:
             source = folder.keep_undelivered(file)
             try:

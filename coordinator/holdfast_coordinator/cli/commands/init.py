@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import zipfile
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +13,7 @@ from holdfast import __version__
 from holdfast.cli import exit_codes
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line
+from holdfast.runtime.wall_clock import utc_now
 from holdfast_coordinator.bundles import FOUNDING_RECORD_FILE, BundleError
 from holdfast_coordinator.bundles.release import WHEEL_NAME
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error, print_warnings
@@ -94,7 +94,7 @@ def init(
     _check_usage(hosts, name, adds=adds, renews=renews)
     from holdfast_coordinator.bundles import directory as bundles
 
-    now = datetime.now(UTC)  # certificates are valid by the wall clock
+    now = utc_now()  # certificates are valid by the wall clock
     request = bundles.Request(directory, hosts, now, days, _read_wheel(wheel))
     is_update = adds or renews
     try:

@@ -6,10 +6,10 @@ log, so clients report to every node.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 from holdfast.protocol.history.history_views import LateWriteView
+from holdfast.runtime.wall_clock import wall_time_ms
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,7 +31,7 @@ class RejectedStaleWriteLog:
 
     def record_report(self, body: StaleWriteReportBody) -> None:
         """Store a report of a rejected write, ignoring duplicates and evicting the oldest report when full."""
-        wall_ms = int(datetime.now(UTC).timestamp() * 1000)  # diagnostic only
+        wall_ms = wall_time_ms()  # diagnostic only
         report = LateWriteView(body.key, body.fence, body.highest, wall_ms)
         self._reports.setdefault((body.key, body.fence), report)
         if len(self._reports) > STORED_REPORTS_MAX:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict
-from datetime import UTC, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -21,6 +20,7 @@ from holdfast.health.finding import Finding
 from holdfast.protocol import bodies, operations, queries
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.results.reports import parse_node_report
+from holdfast.runtime.wall_clock import utc_now
 from holdfast.table.queries.scanning import is_key_held_or_awaited
 from holdfast.table.queries.top import TopKeysSearch, TopSessionsSearch, trace_wait_chain
 from holdfast_coordinator.http.auth.authentication import get_identity
@@ -173,7 +173,7 @@ class OverviewHandlers:
         """Respond with the health problems that this node can detect by itself."""
         parse_query(request, queries.NO_PARAMETERS)
         report = await read_node_report(self._context, get_identity(request))
-        now = datetime.now(UTC)  # certificate expiry uses wall-clock time
+        now = utc_now()  # certificate expiry uses wall-clock time
         found = _diagnose_node(report, int(now.timestamp() * 1000))
         views = [
             FindingView(each.check, each.severity, list(each.nodes), each.seen, each.advice)

@@ -44,7 +44,7 @@ class ConnectionLimiter:
         total_max: int,
         per_peer_max: int,
         on_dropped: Callable[[str], object] = lambda _: None,
-        now: Callable[[], float] = time.perf_counter,
+        now: Callable[[], float] = time.perf_counter,  # noqa: TID251 - only the default
     ) -> None:
         self._total_max = total_max
         self._per_peer_max = per_peer_max

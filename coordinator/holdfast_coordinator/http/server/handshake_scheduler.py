@@ -55,7 +55,7 @@ class HandshakeScheduler:
     `now` returns seconds, more precisely than uvloop's clock.
     """
 
-    def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:
+    def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:  # noqa: TID251 - only the default
         self._now = now
         self._queues: dict[Priority, OrderedDict[Step, None]] = {
             priority: OrderedDict() for priority in Priority

@@ -25,10 +25,8 @@ from holdfast._version import __version__
 from holdfast.protocol.cluster.node_report import BackupSummary, LimitUsage, ReconcilerSummary
 from holdfast.table.once.succession import is_replacing_another
 from holdfast.wire import DoubtSummary
-from holdfast_coordinator.node.diagnostics import usage
+from holdfast_coordinator.node.diagnostics import peer_trouble, usage
 from holdfast_coordinator.process.logs import count_dropped_lines
-from holdfast_coordinator.raft.transport.peer_connection import TimeoutReason
-from holdfast_coordinator.raft.transport.rejections import ADVICE_BY_REASON
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -80,7 +78,7 @@ class Metrics:
     durations; the event loop's clock is unsuitable because uvloop's resolution is one millisecond.
     """
 
-    def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:
+    def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:  # noqa: TID251 - only the default
         self.now = now
         self.quota_labels: Mapping[str, str] = {}
         """The metric label for each quota name."""
@@ -425,9 +423,8 @@ def _collect_backlog_metrics(report: NodeReport) -> Iterator[Metric]:
 
 def _collect_peer_trouble_metrics(status: ClusterStatus) -> Iterator[Metric]:
     """Yield the counters of refusals, timeouts and ignored messages."""
-    # Known reasons start at 0, so that an alert sees their first increase.
-    rejected = {**dict.fromkeys(ADVICE_BY_REASON, 0), **status.rejected}
-    timed_out = {**{reason.value: 0 for reason in TimeoutReason}, **status.timed_out}
+    rejected = peer_trouble.count_rejections(status)
+    timed_out = peer_trouble.count_timeouts(status)
     for name, text, counts in (
         ("raft_frames_rejected", "Rejected frames from other nodes, by reason.", rejected),
         ("raft_connection_timeouts", "Raft connections that timed out, by reason.", timed_out),

@@ -64,7 +64,7 @@ class Journal(list[Entry]):
         writer: Writer | None = None,
         segment_bytes: int = SEGMENT_BYTES,
         reserve_bytes: int = RESERVE_BYTES,
-        clock: Callable[[], float] = time.perf_counter,
+        clock: Callable[[], float] = time.perf_counter,  # noqa: TID251 - only the default
     ) -> None:
         self.write_in_flight: JournalWrite | None = None
         self.files = files = JournalFiles(
