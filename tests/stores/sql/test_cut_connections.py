@@ -141,6 +141,7 @@ def follow(address, program, key):
         program(hf, key)
 
 
+@pytest.mark.sampled("address")
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda each: each.__name__)
 def test_another_worker_gets_through_wherever_a_call_is_cut(address, program):
     def run_victim(relay, key):
