@@ -43,13 +43,19 @@ class Customer:
 
     def send(self, recipe):
         """Send the request of a recipe with the customer's session, and return the status."""
+        return self.fetch(recipe).status_code
+
+    def fetch(self, recipe):
         browser = Client()
         browser.cookies.update(self._cookies)
-        return getattr(self, recipe)(browser).status_code
+        return getattr(self, recipe)(browser)
+
+    def read_account(self):
+        self._account.refresh_from_db()
+        return {"name": self._account.name, "balance": self._account.balance}
 
     def has_every_update(self):
-        self._account.refresh_from_db()
-        return {"name": self._account.name, "balance": self._account.balance} == self._expected
+        return self.read_account() == self._expected
 
     def view(self, browser):
         self._expected["balance"] += 5
@@ -71,6 +77,13 @@ class Customer:
         self._expected["name"] = "new"
         form = {"owner": self._user.pk, "name": "new"}
         return browser.post(f"/admin/bank/account/0{self._account.pk}/change/", form)
+
+    def row_lock(self, browser):
+        self._expected["balance"] += 5
+        return browser.post(f"/row/{self._account.pk}/")
+
+    def commit_in_block(self, browser):
+        return browser.post(f"/commit/{self._account.pk}/")
 
     def save_unchanged(self, browser):
         return browser.patch(f"/api/{self._account.pk}/", {}, "application/json")
@@ -108,7 +121,19 @@ class Request:
         return execute(statement, *arguments)
 
 
-def overlap(first_recipe, second_recipe):
+def waits_for_key(customer, second):
+    return second.is_updating.is_set() or get_client().read_lock(customer.key).waiters
+
+
+def waits_for_row(_customer, _second):
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        )
+        return cursor.fetchone() is not None
+
+
+def overlap(first_recipe, second_recipe, is_waiting=waits_for_key):
     """Return whether the account has the updates of two overlapping requests, both of which must succeed."""
     customer = Customer()
     first, second = Request(customer, first_recipe), Request(customer, second_recipe)
@@ -119,9 +144,7 @@ def overlap(first_recipe, second_recipe):
             block_until(lambda: first.is_committing.is_set() or statuses[0].done())
             assert first.is_committing.is_set(), statuses[0].result()
             statuses.append(threads.submit(second.send))
-            block_until(
-                lambda: second.is_updating.is_set() or get_client().read_lock(customer.key).waiters
-            )
+            block_until(lambda: is_waiting(customer, second))
         finally:
             first.may_commit.set()
     assert {each.result() for each in statuses} <= {200, 302}
@@ -149,7 +172,37 @@ def refuse_all():
     return {"held": held, "down": down}
 
 
+def send_and_read(customer, recipe):
+    """Return the status, `Retry-After` and text of a recipe's response, and the account's name and balance afterwards."""
+    try:
+        response = customer.fetch(recipe)
+        answer = response.status_code, response.get("Retry-After"), response.content.decode()
+        return [*answer, *customer.read_account().values()]
+    finally:
+        connection.close()
+
+
+def lose_all():
+    """Return the outcome of each recipe in a project whose blocks lose their locks."""
+    outcomes = {"commit_in_block": send_and_read(Customer(), "commit_in_block")}
+    for is_atomic in (False, True):
+        connection.settings_dict["ATOMIC_REQUESTS"] = is_atomic
+        customers = [Customer() for _ in RECIPES]
+        with ThreadPoolExecutor(len(RECIPES)) as threads:  # each request waits for a renewal
+            results = threads.map(send_and_read, customers, RECIPES)
+        for recipe, result in zip(RECIPES, results, strict=True):
+            outcomes[f"{recipe}, ATOMIC_REQUESTS={is_atomic}"] = result
+    return outcomes
+
+
+KINDS = {
+    "overlap": overlap_all,
+    "overlap_row_locks": lambda: overlap("row_lock", "row_lock", waits_for_row),
+    "refuse": refuse_all,
+    "lose": lose_all,
+}
+
 if __name__ == "__main__":
     django.setup()
     call_command("migrate", run_syncdb=True, verbosity=0)
-    json.dump({"overlap": overlap_all, "refuse": refuse_all}[sys.argv[1]](), sys.stdout)
+    json.dump(KINDS[sys.argv[1]](), sys.stdout)

@@ -46,6 +46,35 @@ LOAD_BEFORE_THE_LOCK = {
     "return super().get_object(request, object_id, from_field)": "return account",
 }
 RELEASE_BEFORE_THE_COMMIT = {", transaction=True": ""}
+LOSE_THE_LOCK = {
+    "transaction=True):\n        yield\n": """transaction=True, ttl=1) as grant:
+        yield
+        hf.force_release(grant.key, token=grant.token, reason="test", operator="test")
+        block_until(lambda: grant.is_lost)
+""",
+    "import logging\n": "import logging\nfrom kit.waiting import block_until\n",
+}
+ROW_LOCK_VIEWS = {
+    "mysite/urls.py": """
+from django.http import HttpResponse
+from bank.deposits import add_to_balance
+from bank.locks import hf
+from kit.waiting import block_until
+
+def deposit_with_row_lock(request, pk):
+    add_to_balance(pk, 5)
+    return HttpResponse()
+
+def commit_in_block(request, pk):
+    with hf.lock(f"accounts/{pk}", ttl=1) as grant:
+        add_to_balance(pk, 5)
+        hf.force_release(grant.key, token=grant.token, reason="test", operator="test")
+        block_until(lambda: grant.is_lost)
+
+urlpatterns += [path("row/<pk>/", deposit_with_row_lock), path("commit/<pk>/", commit_in_block)]
+"""
+}
+"""Views that call the page's `add_to_balance`."""
 PYTEST = ("-m", "pytest", "--disable-plugin-autoload", "-p", "pytest_django.plugin")
 RECEIPT_TESTS = """
 import pytest
@@ -124,6 +153,28 @@ def test_every_recipe_loses_an_update_without_its_remedy(tmp_path, address, mist
 def test_every_recipe_answers_409_for_a_held_lock_and_503_without_a_store(tmp_path, postgres_url):
     create_project(tmp_path, postgres_url)
     assert send_requests(tmp_path, "refuse") == {"held": [409] * 5, "down": [503] * 5}
+
+
+def test_every_recipe_rolls_back_and_invites_no_retry_after_a_lost_lock(tmp_path, postgres_url):
+    create_project(tmp_path, postgres_url, LOSE_THE_LOCK)
+    append_to_files(tmp_path, ROW_LOCK_VIEWS)
+    outcomes = send_requests(tmp_path, "lose")
+    unknown = [500, None, "The outcome is unknown. Check before you repeat."]
+    assert outcomes.pop("commit_in_block") == [*unknown, "old", 5]
+    assert list(outcomes.values()) == [[*unknown, "old", 0]] * 10, outcomes
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_kept"),
+    [({}, True), pytest.param({".select_for_update()": ""}, False, marks=pytest.mark.release)],
+    ids=["unchanged", "no_row_lock"],
+)
+def test_overlapping_deposits_both_count_only_with_select_for_update(
+    tmp_path, postgres_url, changes, is_kept
+):
+    create_project(tmp_path, postgres_url, changes)
+    append_to_files(tmp_path, ROW_LOCK_VIEWS)
+    assert send_requests(tmp_path, "overlap_row_locks") is is_kept
 
 
 def run_tests_of_the_page(project):

@@ -46,6 +46,7 @@ QUERY_FOR_UPDATE = (
 )
 DEFAULT_ISOLATION = (", isolation_level=ISOLATION", "")
 OPEN_AUTHENTICATION = ("session.commit()  # returns", "# returns")
+COMMIT_IN_BLOCK = ("user.balance += amount", "user.balance += amount; session.commit()")
 COMMIT_IN_DEPENDENCY = (
     ("session.commit()  # also", "# also"),
     ("        yield session\n", "        yield session\n        session.commit()\n"),
@@ -198,11 +199,16 @@ def test_view_that_raises_rolls_back_and_releases(sqlite_url: str, start, observ
     assert (site.read_balance(), observer.is_locked(KEY)) == (0, False)
 
 
-def test_lock_that_is_known_to_be_lost_in_the_block_gets_503_and_commits_nothing(
-    sqlite_url: str, start, observer
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("edits", "balance"), [((), 0), ((COMMIT_IN_BLOCK,), 1)], ids=["unchanged", "commit_in_block"]
+)
+def test_lost_lock_invites_no_retry_because_a_commit_in_the_block_stays(
+    sqlite_url: str, start, observer, edits, balance: int
 ) -> None:
     lost = threading.Event()
-    site = start(sqlite_url, ("transaction=session", "transaction=session, ttl=1, on_lost=on_lost"))
+    report_loss = ("transaction=session", "transaction=session, ttl=1, on_lost=on_lost")
+    site = start(sqlite_url, report_loss, *edits)
     site.page.on_lost = lambda _grant: lost.set()
 
     @event.listens_for(site.page.User, "refresh")
@@ -211,7 +217,10 @@ def test_lock_that_is_known_to_be_lost_in_the_block_gets_503_and_commits_nothing
         observer.force_release(KEY, token=holder.token, reason="test", operator="test")
         assert lost.wait(WITHIN_SECONDS)
 
-    assert (site.deposit(1).status_code, site.read_balance()) == (503, 0)
+    response = site.deposit(1)
+    assert (response.status_code, response.headers.get("Retry-After")) == (500, None)
+    assert "outcome is unknown" in response.json()["detail"]
+    assert site.read_balance() == balance
 
 
 @pytest.mark.parametrize(

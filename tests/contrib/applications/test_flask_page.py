@@ -45,12 +45,23 @@ NO_TRANSACTION = (", transaction=db.session", "")
 NO_REFRESH = ("db.session.refresh(current_user)", "pass")
 SECOND_QUERY = ("db.session.refresh(current_user)", "db.first_or_404(db.select(User))")
 DEFAULT_ISOLATION = ('{"isolation_level": isolation}', "{}")
+COMMIT_IN_BLOCK = ("balance = current_user.balance", "db.session.commit()")
 COMMIT_IN_HOOK = (
     ("db.session.commit()  # also", "# also"),
     (
         "db.init_app(app)",
         "db.init_app(app); app.teardown_request(lambda _: db.session.commit())",
     ),
+)
+ROLL_BACK = ("def answer_unknown(error):", "def answer_unknown(error):\n    db.session.rollback()")
+LOSE_LOCK = (
+    ("import holdfast\n", "import holdfast\nfrom kit.waiting import block_until\n"),
+    (
+        "wait=wait, transaction=db.session):",
+        "wait=wait, transaction=db.session, ttl=1) as grant:",
+    ),
+    ("+= amount", "+= amount; FORCE; block_until(lambda: grant.is_lost)"),
+    ("FORCE", 'hf.force_release(grant.key, token=grant.token, reason="test", operator="test")'),
 )
 
 
@@ -168,9 +179,25 @@ def test_view_that_raises_rolls_back_and_releases(sqlite_url: str, start, observ
     assert (site.read_balance(), observer.is_locked(KEY)) == (0, False)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("edits", "balance"),
+    [((), 0), ((COMMIT_IN_BLOCK,), 1), (COMMIT_IN_HOOK, 1), ((*COMMIT_IN_HOOK, ROLL_BACK), 0)],
+    ids=["unchanged", "commit_in_block", "hook_commits", "hook_commits_after_rollback"],
+)
+def test_lost_lock_invites_no_retry_because_the_deposit_may_be_committed(
+    sqlite_url: str, start, edits, balance: int
+) -> None:
+    site = start(sqlite_url, *LOSE_LOCK, *edits)
+    response = site.deposit(1)
+    assert (response.status_code, response.headers.get("Retry-After")) == (500, None)
+    assert "outcome is unknown" in response.json["error"]
+    assert site.read_balance() == balance
+
+
 def test_bonus_in_doubt_is_logged_and_not_called_busy(sqlite_url: str, start, caplog) -> None:
     site = start(sqlite_url, ("db.session.commit()  # stores", "abort(400)  # stores"))
-    assert [site.post("/bonus").status_code for _ in range(2)] == [400, 503]
+    assert [site.post("/bonus").status_code for _ in range(2)] == [400, 500]
     assert "is in doubt" in caplog.text
 
 
