@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import re
 import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
-from unittest.mock import Mock
+from zoneinfo import ZoneInfo
 
 import pytest
 from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_EXECUTED, EVENT_JOB_MISSED
+from apscheduler.triggers.cron import CronTrigger
 from fastapi import Header
 from fastapi.testclient import TestClient
 
@@ -24,15 +27,16 @@ from kit.providers import PaymentProvider
 from kit.waiting import block_until
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guide" / "frameworks.md"
-LEDGER_PAGE = PAGE.with_name("ledger.md")
-(HANDLER,) = re.findall(
-    r"```python\n([^`]*\ndef collect\([^`]*?)\nassert ", LEDGER_PAGE.read_text()
+(PAYMENT_HANDLER,) = re.findall(
+    r"^def read_outcome\(.*?(?=^print\()",
+    PAGE.with_name("payments.md").read_text(),
+    flags=re.MULTILINE | re.DOTALL,
 )
 
 
@@ -66,35 +70,65 @@ def authenticate(customer: Annotated[str, Header()]) -> str:
     return customer
 
 
+BEFORE, AFTER = "before the work", "after the work"
+
+
 class Shop:
-    """Replicas of the recipe's payment endpoint, each with its own client, that share one fake provider."""
+    """Replicas of the recipe's endpoint, each with its own client. The shop also serves as their table `orders`."""
 
     def __init__(self, address: str, stack: ExitStack) -> None:
         self.address, self.stack = address, stack
-        self.faults: dict[str, Any] = {}
-        """What happens, once, at a failure point of the provider."""
-        self.provider = PaymentProvider(lambda point: self.faults.pop(point, lambda: None)())
+        self.faults: dict[str, Callable[[], object]] = {}
+        """What happens, once, before or after the next insert or charge."""
+        self.inserts: list[dict[str, Any]] = []
+        """Every row that a handler has sent, so that the primary key hides no second run."""
+        self.provider = PaymentProvider(
+            lambda point: self.reach(AFTER if "after" in point else BEFORE)
+        )
 
-    def start_replica(self) -> TestClient:
-        """Start a replica that serves the guide's FastAPI endpoint with the payment handler from the ledger guide."""
-        hf = self.stack.enter_context(holdfast.connect_sync(self.address))
-        names = {name: getattr(holdfast, name) for name in holdfast.__all__}
-        names |= {"timedelta": timedelta, "hf": hf, "provider": self.provider, "ledger": Mock()}
-        exec(compile(HANDLER, LEDGER_PAGE.name, "exec", dont_inherit=True), names)  # noqa: S102 - our own page
-        page = run_recipe("FastAPI", names | {"authenticate": authenticate})
-        return self.stack.enter_context(TestClient(page["app"]))
+    def reach(self, point: str) -> None:
+        self.faults.pop(point, lambda: None)()
+
+    def setdefault(self, _order_id: str, row: dict[str, Any]) -> None:
+        self.reach(BEFORE)
+        self.inserts.append(row)
+        self.reach(AFTER)
+
+    def __contains__(self, order_id: str) -> bool:
+        return any(row["id"] == order_id for row in self.inserts)
+
+    def __getitem__(self, order_id: str) -> dict[str, Any]:
+        return next(row for row in self.inserts if row["id"] == order_id)
+
+    def start_replica(self, *edits: tuple[str, str]) -> TestClient:
+        page = run_recipe("FastAPI", {}, ('"memory://"', repr(self.address)), *edits)
+        self.stack.enter_context(page["hf"])
+        page["orders"] = self
+        app = page["app"]
+        app.state.page = page
+        app.dependency_overrides[page["authenticate"]] = authenticate
+        return self.stack.enter_context(TestClient(app))
+
+    def start_paying_replica(self) -> TestClient:
+        """Start a replica with the handler of the payments page, changed as the recipe's text says."""
+        call, key = "outcome = collect(order_id, order.amount)", "orders/{payment}"
+        assert f"`{call}`" in PAGE.read_text()
+        assert f"`{key}`" in PAGE.read_text()
+        replica = self.start_replica(
+            ("place_order(order_id, customer, order)", call),
+            ("return orders[order_id]", 'return {"outcome": type(outcome).__name__}'),
+        )
+        page = replica.app.state.page
+        page |= {name: getattr(holdfast, name) for name in holdfast.__all__}
+        page |= {"timedelta": timedelta, "provider": self.provider, "paid": {}}
+        handler = PAYMENT_HANDLER.replace('"payments/{payment}/collect",', f'"{key}", wait=0,')
+        exec(compile(handler, "payments.md", "exec", dont_inherit=True), page)  # noqa: S102 - our own page
+        return replica
 
     @property
-    def charged(self) -> list[int]:
-        return [each["amount"] for each in self.provider.transfers if each["status"] == "succeeded"]
-
-    @property
-    def paid(self) -> tuple[int, dict[str, str]]:
-        """Return the expected status and body of a response that reports the first charge as paid."""
-        return 200, {"payment": self.provider.transfers[0]["payment"], "status": "paid"}
-
-
-BEFORE, AFTER = "before the provider moved money", "after the provider moved money"
+    def amounts(self) -> list[int]:
+        """Return the amount of each insert and each charge."""
+        return [each["amount"] for each in self.inserts + self.provider.transfers]
 
 
 @pytest.fixture
@@ -102,10 +136,30 @@ def shop(locks, stack: ExitStack) -> Shop:
     return Shop(locks.address, stack)
 
 
-def pay(replica: TestClient, key: str | bytes | None = "k-1", amount=500, customer="ann"):
+@pytest.fixture(
+    params=["memory", "sqlite", pytest.param("cluster", marks=pytest.mark.needs("node_processes"))]
+)
+def shop_on_each_store(request: pytest.FixtureRequest, locks, tmp_path: Path) -> Iterator[Shop]:
+    if request.param == "cluster":
+        address = request.getfixturevalue("cluster_endpoints")
+    else:
+        address = locks.address if request.param == "memory" else f"sqlite:///{tmp_path}/locks.db"
+    with ExitStack() as stack:
+        yield Shop(address, stack)
+
+
+with_each_handler = pytest.mark.parametrize(
+    "start", [Shop.start_replica, Shop.start_paying_replica], ids=["once", "payment"]
+)
+
+
+def post(replica: TestClient, key: str | bytes | None = "k-1", customer="ann", **fields: object):
     """Post an order, and return the status and the body of the response."""
     headers = {"Customer": customer} | ({} if key is None else {"Idempotency-Key": key})
-    response = replica.post("/payments", json={"amount": amount}, headers=headers)
+    response = replica.post(
+        "/orders", json={"item": "tea", "amount": 500} | fields, headers=headers
+    )
+    assert ("Retry-After" in response.headers) == (response.status_code in (409, 503))
     return response.status_code, response.json()
 
 
@@ -116,82 +170,101 @@ def raise_error(error: type[Exception]):
     return fail
 
 
-def test_repeat_gets_the_first_response_and_another_order_gets_422(shop: Shop) -> None:
-    first, second = shop.start_replica(), shop.start_replica()
-    response = pay(first)
-    assert response == shop.paid
-    assert pay(second, amount=501)[0] == 422
-    assert pay(first) == pay(second) == response
-    assert pay(second, key="k-2", amount=7)[0] == 200
-    assert shop.charged == [500, 7]
+def test_endpoint_runs_as_it_stands_and_repeats_a_response_of_a_megabyte() -> None:
+    page, key, item = run_recipe("FastAPI", {}), uuid.uuid4().hex, "x" * 1_000_000
+    with page["hf"], TestClient(page["app"]) as replica:
+        status, body = post(replica, key, item=item)
+        assert (status, body["item"]) == (200, item)
+        assert post(replica, key, item=item) == (200, body)
+        assert post(replica, key, item=item + "y")[0] == 422
+    assert list(page["orders"].values()) == [body]
 
 
-@pytest.mark.parametrize(
-    ("decision", "status", "charged"), [("failed", 402, []), ("succeeded", 200, [500])]
-)
-def test_repeat_of_a_processing_payment_gets_the_decision_without_another_charge(
-    shop: Shop, decision: str, status: int, charged: list[int]
+@with_each_handler
+def test_duplicate_gets_409_while_the_first_request_runs_and_then_its_response(
+    shop_on_each_store: Shop, start, signals
 ) -> None:
-    replica = shop.start_replica()
-    shop.provider.first_status = "processing"
-    assert pay(replica)[1]["status"] == "processing"
-    shop.provider.decide_charges(decision)
-    assert [pay(replica)[0] for _ in range(2)] == [status, status]
-    assert (len(shop.provider.transfers), shop.charged) == (1, charged)
-
-
-def test_concurrent_duplicates_charge_once_and_get_the_same_response(shop: Shop, locks) -> None:
-    replicas = [shop.start_replica() for _ in range(2)] * 2
-    shop.faults[BEFORE] = lambda: block_until(lambda: count_waiters(locks) == 3)
+    shop, key = shop_on_each_store, uuid.uuid4().hex
+    first, second = start(shop), start(shop)
+    shop.faults[BEFORE] = lambda: (signals.say("running"), signals.wait_for("go on"))
     with ThreadPoolExecutor(4) as callers:
-        responses = list(callers.map(pay, replicas))
-    assert shop.charged == [500]
-    assert responses == [shop.paid] * 4
+        running = callers.submit(post, first, key)
+        try:
+            signals.wait_for("running")
+            assert [post(each, key)[0] for each in (first, second)] == [409, 409]
+            assert [post(each, key, amount=501)[0] for each in (first, second)] == [422, 422]
+            assert post(second, f"{key}-2", amount=7)[0] == 200
+        finally:
+            signals.say("go on")
+        assert running.result()[0] == 200
+        repeats = list(callers.map(post, [first, second] * 4, [key] * 8))
+    assert repeats == [running.result()] * 8
+    assert post(second, key, amount=501)[0] == 422
+    assert shop.amounts == [7, 500]
 
 
-def test_customers_never_share_a_payment_whatever_header_they_send(shop: Shop) -> None:
+@with_each_handler
+@pytest.mark.parametrize("point", [BEFORE, AFTER])
+def test_timeout_gets_503_and_the_repeat_leaves_the_work_done_once(
+    shop_on_each_store: Shop, start, point: str
+) -> None:
+    shop, key = shop_on_each_store, uuid.uuid4().hex
+    first, second = start(shop), start(shop)
+    shop.faults[point] = raise_error(TimeoutError)
+    assert post(first, key)[0] == 503
+    assert post(second, key, amount=501)[0] == 422
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Shop, "__contains__", raise_error(ConnectionError))
+        patch.setattr(shop.provider, "find", raise_error(ConnectionError))
+        assert post(second, key)[0] == 503
+    status, body = post(second, key)
+    assert post(first, key) == (status, body) == (200, body)
+    assert shop.amounts == [500]
+
+
+def test_held_lock_inside_the_handler_gets_503_and_not_409(shop: Shop, locks) -> None:
+    replica = shop.start_replica()
+    shop.faults[AFTER] = replica.app.state.page["hf"].locked("stock", wait=0)(lambda: None)
+    with locks.client() as other, other.lock("stock"):
+        assert post(replica)[0] == 503
+    assert post(replica)[0] == 200
+    assert shop.amounts == [500]
+
+
+@with_each_handler
+def test_lock_lost_after_the_work_is_no_refusal_and_no_second_run(shop: Shop, locks, start) -> None:
+    first, second = start(shop), start(shop)
+    shop.faults[AFTER] = locks.expire_all
+    assert post(first)[0] in (200, 503)
+    assert post(second)[0] == 200
+    assert shop.amounts == [500]
+
+
+def test_customers_never_share_an_order_whatever_header_they_send(shop: Shop) -> None:
     replica = shop.start_replica()
     callers = [("k", "ann"), ("k", "bob"), ("k/a", "b"), ("k", "a/b"), ("b/k", "a"), ("ka", "nn")]
-    charges = [pay(replica, key, customer=customer)[1]["payment"] for key, customer in callers]
-    assert len(set(charges)) == len(shop.charged) == len(callers)
+    ids = {post(replica, key, customer)[1]["id"] for key, customer in callers}
+    assert len(ids) == len(shop.inserts) == len(callers)
 
 
-def test_missing_or_invalid_header_gets_422_and_the_longest_valid_one_pays(shop: Shop) -> None:
+def test_missing_or_invalid_header_gets_400_and_the_longest_valid_one_works(shop: Shop) -> None:
     replica = shop.start_replica()
     invalid = [None, "", " ", "a b", "a\tb", "k" * 256, "k" * 10_000, "é".encode(), b"\xad\xff"]
-    assert [pay(replica, key)[0] for key in invalid] == [422] * len(invalid)
-    assert shop.charged == []
-    assert pay(replica, '"{x}/../%' + "k" * 246, customer="c" * 600)[0] == 200
+    assert [post(replica, key)[0] for key in invalid] == [400] * len(invalid)
+    assert shop.inserts == []
+    assert post(replica, '"{x}/../%' + "k" * 246, customer="c" * 600)[0] == 200
 
 
-@pytest.mark.parametrize("point", [BEFORE, AFTER])
-def test_provider_timeout_gets_503_and_the_repeat_leaves_one_charge(shop: Shop, point: str) -> None:
-    first, second = shop.start_replica(), shop.start_replica()
-    shop.faults[point] = raise_error(TimeoutError)
-    assert pay(first)[0] == 503
-    assert pay(second, amount=501)[0] == 422
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(shop.provider, "find", raise_error(ConnectionError))
-        assert pay(second)[0] == 503
-    assert pay(second) == pay(first) == shop.paid
-    assert shop.charged == [500]
-
-
-def test_lock_lost_after_the_charge_is_no_refusal_and_no_second_charge(shop: Shop, locks) -> None:
-    first, second = shop.start_replica(), shop.start_replica()
-    shop.faults[AFTER] = locks.expire_all
-    assert pay(first)[0] in (200, 503)
-    assert pay(second) == shop.paid
-    assert shop.charged == [500]
-
-
-def test_reconcile_settles_a_payment_whose_caller_gave_up(shop: Shop) -> None:
-    replica = shop.start_replica()
-    shop.faults[AFTER] = raise_error(TimeoutError)
-    assert pay(replica)[0] == 503
-    page = replica.app.routes[-1].endpoint.__globals__
-    assert len(page["hf"].reconcile(page["collect"], older_than=0).settled) == 1
-    assert shop.charged == [500]
+@pytest.mark.parametrize(("decision", "outcome"), [("failed", "Declined"), ("succeeded", "Paid")])
+def test_repeat_of_a_processing_payment_gets_the_decision_without_another_charge(
+    shop: Shop, decision: str, outcome: str
+) -> None:
+    replica = shop.start_paying_replica()
+    shop.provider.first_status = "processing"
+    assert post(replica) == (200, {"outcome": "Processing"})
+    shop.provider.decide_charges(decision)
+    assert post(replica) == post(replica) == (200, {"outcome": outcome})
+    assert shop.amounts == [500]
 
 
 # The scheduled job
@@ -199,6 +272,9 @@ def test_reconcile_settles_a_payment_whose_caller_gave_up(shop: Shop) -> None:
 TEN = datetime(2030, 1, 1, 10, tzinfo=UTC)
 SECOND, MINUTE, HOUR = timedelta(seconds=1), timedelta(minutes=1), timedelta(hours=1)
 SAFE_TO_REPEAT = ("wait=None", "wait=None, recover=lambda tick: holdfast.NOT_DONE")
+DAILY = 'hour=2, minute=30, timezone="Europe/Berlin"'
+WITHOUT_FOLD = (".replace(fold=0)", "")
+"""The page's change for a job that runs every hour or more often."""
 
 
 class ReplicaDatetime(datetime):
@@ -213,7 +289,7 @@ class Replica:
     """A real APScheduler instance that runs the guide's recipe on a wall clock that only the test advances."""
 
     def __init__(self, fleet: Fleet, edits: tuple[tuple[str, str], ...]) -> None:
-        self.now, self.outcomes = TEN - SECOND, []
+        self.now, self.outcomes = fleet.start, []
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(threading.current_thread(), "replica", self, raising=False)
             page = run_recipe("APScheduler", {"ADDRESS": fleet.address, "reports": fleet}, *edits)
@@ -247,14 +323,17 @@ class Fleet:
 
     def __init__(self, address: str, stack: ExitStack) -> None:
         self.address, self.stack = address, stack
+        self.start = TEN - SECOND
         self.written: list[datetime] = []
         self.during_next_job: list[Any] = []
 
     def start_replicas(self, count: int, *edits: tuple[str, str]) -> list[Replica]:
-        return [Replica(self, edits) for _ in range(count)]
+        """Start replicas of an hourly job."""
+        hourly = (DAILY, "minute=0, timezone=UTC")
+        return [Replica(self, (hourly, WITHOUT_FOLD, *edits)) for _ in range(count)]
 
     def write(self, tick: datetime) -> None:
-        self.written.append(tick)
+        self.written.append(tick.astimezone(UTC))
         if self.during_next_job:
             self.during_next_job.pop()()
 
@@ -341,3 +420,90 @@ def test_failed_tick_is_repeated_only_with_recover_and_the_next_tick_runs(
     assert second.take_outcome() == ("ok" if is_safe_to_repeat else "InDoubt")
     assert second.run_at(TEN + HOUR) == "ok"
     assert fleet.written == [TEN] * (1 + is_safe_to_repeat) + [TEN + HOUR]
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [["2030-03-31 01:30Z"], ["2030-10-27 00:30Z", "2030-10-27 01:30Z"]],
+    ids=["spring", "autumn"],
+)
+def test_daily_job_runs_once_on_two_replicas_when_the_clocks_change(fleet: Fleet, calls) -> None:
+    moments = [datetime.fromisoformat(each) for each in calls]
+    fleet.start = moments[0] - 12 * HOUR
+    punctual, late = Replica(fleet, ()), Replica(fleet, ())
+    for moment in moments:
+        assert punctual.run_at(moment) == late.run_at(moment + 5 * MINUTE) == "ok"
+    assert fleet.written == moments[:1]
+
+
+ZONES = [
+    "Europe/Berlin",
+    "America/New_York",
+    "Australia/Lord_Howe",  # changes by half an hour
+    "Antarctica/Troll",  # changes by two hours
+    "America/Santiago",  # skips the first hour of a day, and repeats the last
+    "America/Havana",  # repeats the first hour of a day
+    "America/Nuuk",  # skips the last hour of a day
+]
+TIMES = ["00:00", "00:30", "01:00", "01:45", "02:00", "02:30", "03:00", "23:00", "23:59"]
+DAYS = [date(2030, 1, 1) + timedelta(days=number) for number in range(365)]
+
+
+def list_calls(trigger: CronTrigger, first: datetime, last: datetime) -> list[datetime]:
+    """Return the times from `first` to `last` at which APScheduler calls a job, in UTC."""
+    calls, due = [], trigger.get_next_fire_time(None, first)
+    while due <= last:
+        calls.append(due.astimezone(UTC))
+        due = trigger.get_next_fire_time(due, due)
+    return calls
+
+
+def list_ticks(trigger: CronTrigger, first: datetime, last: datetime, *edits) -> list[datetime]:
+    """Call the recipe's job at each time of `trigger`, punctually and late, and return one tick for each key that it uses."""
+    page = run_recipe("APScheduler", {"ADDRESS": "memory://"}, ("scheduler.start()", ""), *edits)
+    page["hf"].close()
+    ticks: dict[str, datetime] = {}
+
+    class Clock(datetime):
+        moment: datetime
+
+        @classmethod
+        def now(cls, tz=None):
+            return cls.moment.astimezone(tz)
+
+    def record(tick: datetime) -> None:
+        ticks[f"{tick}"] = tick.astimezone(UTC)
+
+    page |= {"TRIGGER": trigger, "datetime": Clock, "write_report": record}
+    for call in list_calls(trigger, first, last):
+        for seconds_late in (0, page["GRACE_SECONDS"] + 0.5):
+            Clock.moment = call + seconds_late * SECOND
+            page["run_latest_tick"]()
+    return list(ticks.values())
+
+
+@pytest.mark.parametrize("zone", ZONES)
+def test_daily_job_has_one_key_for_each_day_of_a_year(zone: str) -> None:
+    for at in map(time.fromisoformat, TIMES):
+        expected = [datetime.combine(day, at, ZoneInfo(zone)).astimezone(UTC) for day in DAYS]
+        trigger = CronTrigger(hour=at.hour, minute=at.minute, timezone=zone)
+        assert list_ticks(trigger, expected[0], expected[-1]) == expected, at
+
+
+@pytest.mark.parametrize("zone", ZONES)
+@pytest.mark.parametrize("minutes", ["0", "*/15"], ids=["hourly", "quarterly"])
+def test_frequent_job_has_a_key_for_each_real_tick_when_the_clocks_change(zone, minutes) -> None:
+    assert f"remove `{WITHOUT_FOLD[0]}`" in PAGE.read_text()
+    local = ZoneInfo(zone)
+    trigger = CronTrigger(minute=minutes, timezone=zone)
+    midnights = [datetime.combine(day, time(), UTC) for day in DAYS]
+    eves = [
+        each
+        for each in midnights
+        if each.astimezone(local).utcoffset() != (each + 24 * HOUR).astimezone(local).utcoffset()
+    ]
+    assert eves
+    for eve in eves:
+        calls = list_calls(trigger, eve - 6 * HOUR, eve + 30 * HOUR)
+        assert max(later - earlier for earlier, later in pairwise(calls)) <= 90 * MINUTE
+        assert list_ticks(trigger, calls[0], calls[-1], WITHOUT_FOLD) == calls
