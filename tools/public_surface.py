@@ -10,6 +10,7 @@ members (arguments, options, fields), and each member to a `Need`.
 
 from __future__ import annotations
 
+import ast
 import enum
 import importlib
 import importlib.resources
@@ -17,6 +18,7 @@ import importlib.util
 import inspect
 import json
 import re
+import textwrap
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeAlias, TypeVar
 
 import click
@@ -52,6 +54,18 @@ MODULES: Final = (
 )
 """The public modules, from which the manual's examples import."""
 
+SINGLE_NAMES: Final = {
+    "holdfast.contrib.leading": ["Leadership", "lead", "stop"],
+    "holdfast.once": ["OnceKeywords"],
+    "holdfast.once.reconcile": ["ReconcileKeywords"],
+    "holdfast.options": ["HoldKeywords", "LockKeywords", "LockOptions"],
+    "holdfast.payments.function": ["PaymentKeywords"],
+}
+"""The documented names of modules that the Python reference does not show as a whole."""
+
+OPAQUE_CLASSES: Final = ("holdfast.options.LockOptions",)
+"""The classes that the manual shows without members. Programs do not construct them, so only their names are recorded."""
+
 ENTERED: Final = ("__aenter__", "__enter__", "__aiter__", "__iter__", "__call__")
 OBJECT_DEPTH_MAX: Final = 5
 """The limit on nested objects. It is needed because the schema of an explanation is recursive."""
@@ -59,7 +73,7 @@ OBJECT_DEPTH_MAX: Final = 5
 
 def surface(paths: Iterable[str] = ()) -> Surface:
     """Return the surface of the installed version. `paths` names further modules to import, from an earlier release."""
-    names = {module: _names(module) for module in MODULES}
+    names = {module: _names(module) for module in MODULES} | SINGLE_NAMES
     return {
         "import": _imports(names, paths),
         "python": dict(_python(names)),
@@ -122,11 +136,12 @@ def _names(module: str) -> list[str]:
     listed = getattr(loaded, "__all__", None)
     if listed is not None:
         return sorted(listed)
+    constants = inspect.get_annotations(loaded)
     return sorted(
         name
         for name, value in vars(loaded).items()
         if not name.startswith("_")
-        and getattr(value, "__module__", None) == loaded.__name__
+        and (name in constants or getattr(value, "__module__", None) == loaded.__name__)
         and not isinstance(value, (TypeVar, ParamSpec))
     )
 
@@ -153,6 +168,8 @@ def _python(names: dict[str, list[str]]) -> Iterator[tuple[str, dict[str, Need]]
         for name in found:
             value = getattr(importlib.import_module(module), name)
             path = f"{module}.{name}"
+            if path in OPAQUE_CLASSES:
+                continue
             if inspect.isclass(value):
                 yield path, _members(value)
                 if not issubclass(value, enum.Enum):
@@ -181,10 +198,29 @@ def _members(value: type) -> dict[str, Need]:
         if _is_public(each) and each is not object
     }
     for each in _own(value):
-        for name in (*vars(each), *getattr(each, "__annotations__", {})):
+        for name in (
+            *vars(each),
+            *getattr(each, "__annotations__", {}),
+            *_assigned_attributes(each),
+        ):
             if not name.startswith("_") or name in ENTERED:
                 members[name] = "there"
     return members
+
+
+def _assigned_attributes(value: type) -> list[str]:
+    """Return the attributes that the constructor of a class assigns, such as the `holders` of `NotAcquired`."""
+    try:
+        source = inspect.getsource(vars(value)["__init__"])
+    except (KeyError, OSError, TypeError):  # the constructor is inherited or generated
+        return []
+    return [
+        node.attr
+        for node in ast.walk(ast.parse(textwrap.dedent(source)))
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and ast.unparse(node.value) == "self"
+    ]
 
 
 def _methods(value: type, path: str) -> Iterator[tuple[str, dict[str, Need]]]:

@@ -4,11 +4,13 @@
     python tools/version_record.py update         # record a change of the unreleased version; `make generate` runs this
     python tools/version_record.py release        # record the version and mark it as released
     python tools/version_record.py open VERSION   # raise every copy of the version, and add its heading and its record
+    python tools/version_record.py amend VERSION  # accept a deliberate edit of a released section of the changelog
 
 Each version has a record, tests/fixtures/surface/VERSION.json, and a heading in CHANGELOG.md. Only the newest heading may say
-"(unreleased)". Every other one is followed by the digest of its record.
+"(unreleased)". Every other one is followed by the digests of its record and of its text.
 
-Invariant: the record of a released version never changes, so any later change of the surface needs a higher version.
+Invariant: the record of a released version never changes, so any later change of the surface needs a higher version. Its text
+changes only with `amend`, so that news cannot land in it by mistake.
 """
 
 from __future__ import annotations
@@ -32,8 +34,11 @@ ROOT: Final = Path(__file__).parents[1]
 COMMAND: Final = "python tools/version_record.py"
 UNRELEASED: Final = " (unreleased)"
 SHOWN_DIFFERENCES_MAX: Final = 30
-HEADING: Final = re.compile(
-    r"^## (?P<title>.*)\n(?:\n<!-- surface sha256: (?P<digest>\w+) -->$)?", re.MULTILINE
+SECTION: Final = re.compile(
+    r"^## (?P<title>.*)\n"
+    r"(?:\n<!-- surface sha256: (?P<digest>\w+) -->\n(?:<!-- text sha256: (?P<text_digest>\w+) -->\n)?)?"
+    r"(?P<text>(?s:.*?))(?=^## |\Z)",
+    re.MULTILINE,
 )
 VERSION: Final = re.compile(r"(0|[1-9][0-9]*)(\.(0|[1-9][0-9]*)){2}")
 """Three numbers without a suffix, because pip, npm and Helm do not agree on the spelling of suffixes."""
@@ -72,8 +77,9 @@ class Versions:
     current: str
 
     def check(self, present: Surface) -> None:
-        """Raise `VersionError` unless `present` is the recorded surface of the current version."""
+        """Raise `VersionError` unless `present` is the current version's recorded surface, and no released section has changed."""
         is_released = self._validate_changelog()
+        self._check_released_texts(is_released)
         record = self._record(self.current)
         recorded = json.loads(record.read_text()) if record.exists() else {}
         if not (changes := differences(recorded, present)):
@@ -95,9 +101,17 @@ class Versions:
     def release(self, present: Surface) -> None:
         """Record `present`, and mark the current version as released in the changelog."""
         self.update(present)
-        heading = f"## {self.current}\n\n<!-- surface sha256: {self._digest(self.current)} -->\n"
-        text = self._changelog.read_text()
-        self._changelog.write_text(text.replace(f"## {self.current}{UNRELEASED}\n", heading))
+        self._write_digests(self._read_sections()[0], self.current)
+
+    def amend(self, version: str) -> None:
+        """Accept the text of a released version's section; raise `VersionError` if there is none, or a record has changed."""
+        self._validate_changelog()
+        released = {each["title"]: each for each in self._read_sections() if each["digest"]}
+        if version not in released:
+            raise VersionError(
+                f"cannot amend {version!r}: give a released version ({', '.join(released) or 'there is none'})"
+            )
+        self._write_digests(released[version], version)
 
     def open(self, version: str, present: Surface) -> str:
         """Make `version` the current one, with `present` as its record, and return a report for the user.
@@ -126,7 +140,7 @@ class Versions:
         self._changelog.write_text(self._changelog.read_text().replace(old_heading, heading, 1))
         for name, text in texts.items():
             (self.root / name).write_text(text)
-        Versions(self.root, version).update(present)
+        self._record(version).write_text(written(present))
         return report
 
     def _raise_copies(self, name: str, version: str) -> str:
@@ -144,7 +158,7 @@ class Versions:
 
     def _validate_changelog(self) -> bool:
         """Check the headings and the records of released versions, and return whether the current version is released."""
-        headings = [each.groups() for each in HEADING.finditer(self._changelog.read_text())]
+        headings = [each.group("title", "digest") for each in self._read_sections()]
         is_released = headings[:1] != [(self.current + UNRELEASED, None)]
         if is_released and not (headings and headings[0][0] == self.current):
             raise VersionError(
@@ -170,6 +184,32 @@ class Versions:
             )
         return is_released
 
+    def _check_released_texts(self, is_current_released: bool) -> None:
+        """Raise `VersionError` if the text of a released section differs from its digest."""
+        remedy = f"move your change to the section of {self.current}"
+        if is_current_released:
+            remedy = f"open the next version with `{COMMAND} open VERSION`, and move your change to its section"
+        for section in self._read_sections():
+            if section["digest"] and section["text_digest"] != _hash(section["text"].strip()):
+                title = section["title"]
+                raise VersionError(
+                    f"the section of the released version {title} in CHANGELOG.md has changed: {remedy}.\n"
+                    f"If the edit belongs to {title}, as its upgrade steps or a repaired link do, run `{COMMAND} amend {title}`"
+                )
+
+    def _read_sections(self) -> list[re.Match[str]]:
+        return list(SECTION.finditer(self._changelog.read_text()))
+
+    def _write_digests(self, section: re.Match[str], version: str) -> None:
+        """Give a section the heading of the released `version`, with the digests of its record and its text."""
+        heading = (
+            f"## {version}\n\n"
+            f"<!-- surface sha256: {self._digest(version)} -->\n"
+            f"<!-- text sha256: {_hash(section['text'].strip())} -->\n"
+        )
+        before, after = section.string[: section.start()], section.string[section.start("text") :]
+        self._changelog.write_text(before + heading + after)
+
     @property
     def _changelog(self) -> Path:
         return self.root / "CHANGELOG.md"
@@ -178,7 +218,11 @@ class Versions:
         return self.root / "tests" / "fixtures" / "surface" / f"{version}.json"
 
     def _digest(self, version: str) -> str:
-        return hashlib.sha256(self._record(version).read_text().encode()).hexdigest()
+        return _hash(self._record(version).read_text())
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
 def _parse_version(text: str) -> tuple[int, ...]:
@@ -204,11 +248,17 @@ def main() -> int:
     for name in actions:
         commands.add_parser(name)
     commands.add_parser("open").add_argument("version", help="the new version, such as 1.2.0")
+    commands.add_parser("amend").add_argument(
+        "version", help="the released version whose section you edited"
+    )
     arguments = parser.parse_args()
     versions = Versions(ROOT, holdfast.__version__)
     try:
         if arguments.action == "open":
             report = versions.open(arguments.version, read_present_surface())
+        elif arguments.action == "amend":
+            versions.amend(arguments.version)
+            report = f"accepted the section of {arguments.version}"
         else:
             actions[arguments.action](versions, read_present_surface())
             report = f"version {versions.current} matches its record"

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import copy
 import json
+import pkgutil
 import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import click
+import griffe
 import pytest
 import version_record
 import yaml
-from public_surface import written
+from public_surface import MODULES, OPAQUE_CLASSES, written
 from version_record import COPIES, VersionError, Versions, read_present_surface
 
 import holdfast
@@ -27,6 +30,7 @@ from holdfast.table.limits.definitions import (
 from holdfast_coordinator.redis.commands.command_table import COMMANDS
 
 ROOT = Path(__file__).parents[2]
+PACKAGE = r"holdfast(?:_ledger|_coordinator)?"
 SURFACE = {"python": {"connect()": {"ttl": "optional"}}, "format": {"level 1": {}}}
 GROWN = SURFACE | {"format": {"level 1": {}, "level 2": {}}}
 FILES_WITH_VERSIONS = (
@@ -104,6 +108,79 @@ def test_format_level_and_public_surface_are_those_recorded_for_this_version(pre
     Versions(ROOT, holdfast.__version__).check(present)
 
 
+def find_documented_names(page: str) -> set[str]:
+    """Return the Python names in a page's `:::` entries, imports and text, but not files or spans such as `holdfast.env`."""
+    names = set(re.findall(rf"^::: ({PACKAGE}\S*)", page, re.MULTILINE))
+    for module, imported in re.findall(rf"from ({PACKAGE}[\w.]*) import (\([^)]*\)|[\w, ]+)", page):
+        names |= {f"{module}.{name}" for name in re.findall(r"(\w+)(?: as \w+)?", imported)}
+    for name in set(re.findall(rf"\b{PACKAGE}(?:\.\w+)+", page)):
+        with suppress(AttributeError, ImportError, ValueError):
+            pkgutil.resolve_name(name)
+            names.add(name)
+    return names
+
+
+@pytest.fixture(scope="module")
+def documented_names() -> set[str]:
+    files = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("docs/**/*.py")]
+    pages = [each for each in files if not each.is_relative_to(ROOT / "docs" / "internals")]
+    return find_documented_names("\n".join(page.read_text() for page in pages))
+
+
+@pytest.fixture(scope="module")
+def recorded_names() -> set[str]:
+    """Return the dotted names in the current version's record, with the modules and packages that contain them."""
+    record = json.loads((ROOT / f"tests/fixtures/surface/{holdfast.__version__}.json").read_text())
+    owners = [*record["import"].items(), *record["python"].items()]
+    paths = [f"{owner}.{name}".split(".") for owner, names in owners for name in names]
+    return {".".join(path[: end + 1]) for path in paths for end in range(len(path))}
+
+
+def test_documented_names_are_found_in_entries_imports_and_text() -> None:
+    page = (
+        "::: holdfast.entry\n"
+        "from holdfast_ledger import One, Two as Other  # a comment\n"
+        "from holdfast.fencing import (\n    Three,\n)\n"
+        "Call `holdfast.tracing.instrument()`, and edit `holdfast.env`.\n"
+    )
+    assert find_documented_names(page) == {
+        *("holdfast.entry", "holdfast_ledger.One", "holdfast_ledger.Two"),
+        *("holdfast.fencing", "holdfast.fencing.Three", "holdfast.tracing.instrument"),
+    }
+
+
+def test_every_name_in_the_manual_is_recorded(documented_names, recorded_names) -> None:
+    assert "holdfast.tracing.instrument" in documented_names
+    missing = sorted(documented_names - recorded_names)
+    assert not missing, (
+        f"add {missing} to MODULES or SINGLE_NAMES in tools/public_surface.py, and run `make generate`"
+    )
+
+
+@pytest.mark.slow
+def test_every_member_that_the_reference_shows_is_recorded(
+    documented_names, recorded_names
+) -> None:
+    """The reference takes members from the source, so it also shows those that only an instance has."""
+    loader = griffe.GriffeLoader(search_paths=[ROOT / "client"])
+    for package in ("holdfast", "holdfast_ledger"):
+        loader.load(package)
+    shown, pending = set(), list(documented_names - set(OPAQUE_CLASSES))
+    while pending:
+        shown.add(name := pending.pop())
+        found = loader.modules_collection[name]
+        if found.is_class:
+            shown |= {f"{name}.{each}" for each in found.all_members if each[0] != "_"}
+        elif name in MODULES and name != "holdfast":
+            pending += [
+                f"{name}.{each}"
+                for each, member in found.members.items()
+                if member.is_public and not member.is_module
+            ]
+    assert {"holdfast.NotAcquired.holders", "holdfast.fencing.Stale.highest"} <= shown
+    assert sorted(shown - recorded_names) == []
+
+
 def test_new_level_name_flag_and_redis_command_in_the_product_fail_the_check(
     developed, present, monkeypatch
 ) -> None:
@@ -174,6 +251,60 @@ def test_changelog_that_reopens_or_misorders_a_version_is_refused(
     edit_changelog(released, "## 1.0.0", heading)
     with pytest.raises(VersionError, match=words):
         Versions(released.root, version).update(GROWN)
+
+
+@pytest.mark.parametrize("action", [Versions.check, Versions.update, Versions.release])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("Text.\n", "Text.\n* News.\n"), ("Text.", "Test."), ("Text.\n", ""), ("<!-- text", "<!--")],
+)
+def test_edit_of_a_released_section_is_refused_with_advice_to_open_the_next_version(
+    released, action, old, new
+) -> None:
+    edit_changelog(released, old, new)
+    with pytest.raises(VersionError, match=r"1\.0\.0 in CHANGELOG\.md has changed: open the next"):
+        action(released, SURFACE)
+
+
+def test_line_in_a_released_section_passes_once_it_is_moved_to_the_opened_version(
+    repository,
+) -> None:
+    edit_changelog(repository, "Text.\n", "Text.\n* News.\n")
+    repository.open("90.0.0", SURFACE)
+    following = Versions(repository.root, "90.0.0")
+    with pytest.raises(VersionError, match=r"move your change to the section of 90\.0\.0"):
+        following.check(SURFACE)
+    edit_changelog(following, "* News.\n", "")
+    edit_changelog(following, "(unreleased)\n", "(unreleased)\n\n* News.\n")
+    following.check(SURFACE)
+
+
+def test_amend_accepts_the_edit_of_the_named_section_only(released, monkeypatch) -> None:
+    edit_changelog(released, "## 1.0.0", "## 1.1.0 (unreleased)\n\nText.\n\n## 1.0.0")
+    following = Versions(released.root, "1.1.0")
+    following.release(SURFACE)
+    edit_changelog(following, "Text.\n", "Text.\n\n### Upgrading\n")
+    monkeypatch.setattr(version_record, "ROOT", following.root)
+    monkeypatch.setattr(holdfast, "__version__", following.current)
+    monkeypatch.setattr("sys.argv", ["version_record.py", "amend", "1.1.0"])
+    assert version_record.main() == 0
+    with pytest.raises(VersionError, match=r"amend 1\.0\.0`"):
+        following.check(SURFACE)
+    following.amend("1.0.0")
+    following.check(SURFACE)
+    assert read_files(following)["CHANGELOG.md"].count("Text.\n\n### Upgrading\n") == 2
+
+
+def test_amend_does_not_accept_a_changed_record(released) -> None:
+    (released.root / "tests" / "fixtures" / "surface" / "1.0.0.json").write_text(written(GROWN))
+    with pytest.raises(VersionError, match=r"record of the released version 1\.0\.0 has changed"):
+        released.amend("1.0.0")
+
+
+@pytest.mark.parametrize("version", ["1.0.0", "1.0.0 (unreleased)", "0.9.0"])
+def test_amend_refuses_a_version_that_is_not_released(developed, version) -> None:
+    with pytest.raises(VersionError, match="give a released version"):
+        developed.amend(version)
 
 
 def test_higher_version_may_change_the_surface(released) -> None:
