@@ -1,17 +1,21 @@
-"""Tests of the built manual in Chromium: what a reader sees on a laptop and on a phone."""
+"""Tests of the built manual in Chromium: what a reader sees on a laptop and on a phone, and where the search leads."""
 
 from __future__ import annotations
 
+import fcntl
 import os
+import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 import manual
 import pytest
 import pytest_asyncio
+from playwright.async_api import expect
 
 from coordinator.console.browsing import chromium, program
 from kit.requirements import cannot_run
@@ -19,10 +23,14 @@ from kit.requirements import cannot_run
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from playwright.async_api import Page
+    from playwright.async_api import Browser, Page, Route
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.timeout(600), pytest.mark.asyncio(loop_scope="module")]
 
+WAIT_MS = 120_000
+"""For the search to index the site."""
+MAX_HTTP_PAGE_PIXELS = 20_000
+PAGES = sorted(path.relative_to(manual.DOCS) for path in manual.DOCS.rglob("*.md"))
 LAPTOP = {"width": 1366, "height": 768}
 PHONE = {"width": 360, "height": 740}
 FIND_CUT_LINES = """() => [...document.querySelectorAll("pre > code")]
@@ -34,12 +42,18 @@ FIND_CLIPPED_TEXT = """() => [...document.querySelectorAll("article :is(h1, h2, 
     .filter((each) => each.getBoundingClientRect().left + each.scrollWidth > innerWidth)
     .map((each) => each.innerText || each.alt)"""
 """Returns what reaches beyond the window. Tables and code blocks scroll by themselves."""
+SHOW_BODY = """async ([address, html]) => {
+    const base = document.querySelector("base") ?? document.head.appendChild(document.createElement("base"));
+    base.href = address;
+    document.body = new DOMParser().parseFromString(html, "text/html").body;
+    await Promise.all([...document.images].map((image) => image.decode()));
+}"""
+"""Shows another page's body. All pages have the same styles, and a visit, which loads them again, costs three times as much."""
 
 
-@pytest.fixture(scope="module")
-def site(external_programs: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Build the site in a folder of its own, because `make docs` may run at the same time."""
-    folder = tmp_path_factory.mktemp("site")
+def build_site(folder: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
     shutil.copy(manual.ROOT / "zensical.toml", folder)
     for name in ("client", "tools"):
         (folder / name).symlink_to(manual.ROOT / name)
@@ -51,34 +65,117 @@ def site(external_programs: None, tmp_path_factory: pytest.TempPathFactory) -> P
         env=os.environ | {"PATH": f"{programs}{os.pathsep}{os.defpath}"},
         check=True,
     )
+
+
+@pytest.fixture(scope="module")
+def site(external_programs: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build the site once for all workers, in a folder of its own, because `make docs` may run at the same time."""
+    own = tmp_path_factory.getbasetemp()
+    folder = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "built-site"
+    with folder.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (folder / "complete").exists():
+            build_site(folder)
+            (folder / "complete").touch()
     return folder / "build" / "site"
 
 
-@pytest_asyncio.fixture
-async def page(external_programs: None) -> AsyncIterator[Page]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser(external_programs: None) -> AsyncIterator[Browser]:
     if program() is None:
         cannot_run("chromium", "there is none on the PATH")
     async with chromium() as browser:
-        # The scripts of the site do not affect these widths, and would index all pages for the search at each visit.
-        yield await browser.new_page(java_script_enabled=False)
+        yield browser
 
 
-async def test_reader_sees_whole_code_on_a_laptop_whole_text_on_a_phone_and_values_of_defaults(
-    site: Path, page: Page
-) -> None:
-    """This is one test, because each worker that ran a part of it would build the site."""
-    faults = []
-    manual_pages = [path.relative_to(manual.DOCS) for path in manual.DOCS.rglob("*.md")]
-    assert Path("guide/payments.md") in manual_pages
-    for name in sorted(manual_pages):
-        await page.set_viewport_size(LAPTOP)
-        await page.goto((site / name.with_suffix(".html")).as_uri())
-        faults += [f"{name}, laptop: {line}" for line in await page.evaluate(FIND_CUT_LINES)]
-        await page.set_viewport_size(PHONE)
-        faults += [f"{name}, phone: {text}" for text in await page.evaluate(FIND_CLIPPED_TEXT)]
-    assert not faults, "\n".join(["keep code within 100 columns:", *faults])
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def page(browser: Browser, site: Path) -> Page:
+    """Return a page without the site's scripts, which do not affect the layout."""
+    page = await browser.new_page(java_script_enabled=False)
+    await page.goto((site / "index.html").as_uri())
+    return page
 
-    await page.goto((site / "reference/python/connecting.html").as_uri())
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def search(browser: Browser, site: Path) -> Page:
+    """Return the home page with its search box open. The search does not work on `file:` addresses."""
+
+    async def serve_file(route: Route) -> None:
+        await route.fulfill(path=site / urlsplit(route.request.url).path.lstrip("/"))
+
+    page = await browser.new_page(viewport=LAPTOP)
+    page.set_default_timeout(WAIT_MS)
+    await page.context.route("**/*", serve_file)
+    await page.goto("http://localhost/index.html")
+    await page.locator(".md-search__button").click()
+    return page
+
+
+async def show(page: Page, site: Path, name: Path) -> None:
+    file = site / name.with_suffix(".html")
+    await page.evaluate(SHOW_BODY, [file.as_uri(), file.read_text("utf-8")])
+
+
+async def find_on_every_page(page: Page, site: Path, script: str) -> list[str]:
+    assert Path("guide/payments.md") in PAGES
+    found = []
+    for name in PAGES:
+        await show(page, site, name)
+        found += [f"{name}: {text}" for text in await page.evaluate(script)]
+    return found
+
+
+async def test_reader_sees_whole_code_on_a_laptop(site: Path, page: Page) -> None:
+    await page.set_viewport_size(LAPTOP)
+    cut = await find_on_every_page(page, site, FIND_CUT_LINES)
+    assert not cut, "\n".join(["keep code within 100 columns:", *cut])
+
+
+async def test_reader_sees_whole_text_on_a_phone(site: Path, page: Page) -> None:
+    await page.set_viewport_size(PHONE)
+    assert await find_on_every_page(page, site, FIND_CLIPPED_TEXT) == []
+
+
+async def test_python_reference_shows_values_of_defaults(site: Path, page: Page) -> None:
+    await show(page, site, Path("reference/python/connecting.md"))
     text = await page.inner_text("article")
     assert "ttl: Duration = 10.0," in text
     assert "_SECONDS" not in text
+
+
+async def test_no_page_of_the_http_reference_is_huge(site: Path, page: Page) -> None:
+    await page.set_viewport_size(LAPTOP)
+    heights = {}
+    for name in PAGES:
+        if name.as_posix().startswith("reference/http"):
+            await show(page, site, name)
+            heights[name] = await page.evaluate("document.documentElement.scrollHeight")
+    assert LAPTOP["height"] < max(heights.values()) < MAX_HTTP_PAGE_PIXELS, heights
+
+
+@pytest.mark.parametrize(
+    ("query", "target"),
+    [
+        ("AcquireLock", "reference/python/locks.html#.*acquire_lock.*"),
+        ("acquire_lock", "reference/python/locks.html#.*acquire_lock.*"),
+        ("ReleaseLock", "reference/python/locks.html#.*release_lock"),
+        ("unique task", "guide/celery.html#.*unique-task.*"),
+        ("select_for_update", "guide/django.html#.*select_for_update.*"),
+        ("who holds", "operations/operators.html#who-holds-the-lock"),
+        ("who has the lock", "operations/operators.html#who-holds-the-lock"),
+        ("stuck lock", "operations/console.html#a-lock-is-stuck"),
+        ("Idempotency-Key", "guide/.*#.*idempotency-key-header"),
+        ("redlock", "guide/coming-from.html#.*redlock.*"),
+        ("typescript", "(guide|reference)/typescript.html#"),
+        ("/v1/locks/acquire", "reference/http/locks.html#post-v1locksacquire"),
+    ],
+)
+async def test_first_result_of_the_search_is_the_section_that_answers(
+    search: Page, query: str, target: str
+) -> None:
+    box, results = search.get_by_role("combobox"), search.get_by_role("option")
+    await box.clear()
+    await expect(results).to_have_count(0, timeout=WAIT_MS)
+    await box.fill(query)
+    first = urlsplit(await results.first.get_attribute("href") or "")
+    assert re.fullmatch(f"/{target}", f"{first.path}#{first.fragment}")
