@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import re
 import shutil
@@ -17,6 +18,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
+import holdfast
 from coordinator.console.browsing import chromium, program
 from kit.requirements import cannot_run
 
@@ -141,6 +143,20 @@ async def test_python_reference_shows_values_of_defaults(site: Path, page: Page)
     text = await page.inner_text("article")
     assert "ttl: Duration = 10.0," in text
     assert "_SECONDS" not in text
+
+
+async def test_python_reference_shows_exactly_the_recorded_names_of_each_module(site: Path) -> None:
+    """Without `members`, the entry of a module also shows the names that are not in its `__all__`."""
+    record = json.loads(
+        (manual.ROOT / f"tests/fixtures/surface/{holdfast.__version__}.json").read_text()
+    )
+    html = "".join(page.read_text() for page in site.glob("reference/python/*.html"))
+    shown = set(re.findall(r'<h\d id="(holdfast[\w.]*)"', html))
+    modules = (shown & set(record["import"])) - {"holdfast"}
+    assert "holdfast.tracing" in modules
+    for module in modules:
+        names = {each for each in shown - modules if each.rpartition(".")[0] == module}
+        assert names == {f"{module}.{name}" for name in record["import"][module]}
 
 
 async def test_no_page_of_the_http_reference_is_huge(site: Path, page: Page) -> None:
