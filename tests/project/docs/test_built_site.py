@@ -150,7 +150,8 @@ async def test_python_reference_shows_exactly_the_recorded_names_of_each_module(
     record = json.loads(
         (manual.ROOT / f"tests/fixtures/surface/{holdfast.__version__}.json").read_text()
     )
-    html = "".join(page.read_text() for page in site.glob("reference/python/*.html"))
+    pages = [each for each in PAGES if each.parent.name == "python"]
+    html = "".join((site / page.with_suffix(".html")).read_text() for page in pages)
     shown = set(re.findall(r'<h\d id="(holdfast[\w.]*)"', html))
     modules = (shown & set(record["import"])) - {"holdfast"}
     assert "holdfast.tracing" in modules
