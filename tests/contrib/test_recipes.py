@@ -116,7 +116,7 @@ class Shop:
         assert f"`{key}`" in PAGE.read_text()
         replica = self.start_replica(
             ("place_order(order_id, customer, order)", call),
-            ("return orders[order_id]", 'return {"outcome": type(outcome).__name__}'),
+            ("stored = orders[order_id]", 'return {"outcome": type(outcome).__name__}'),
         )
         page = replica.app.state.page
         page |= {name: getattr(holdfast, name) for name in holdfast.__all__}
@@ -238,6 +238,14 @@ def test_lock_lost_after_the_work_is_no_refusal_and_no_second_run(shop: Shop, lo
     assert post(first)[0] in (200, 503)
     assert post(second)[0] == 200
     assert shop.amounts == [500]
+
+
+def test_another_body_gets_422_even_after_the_record_of_the_key_is_gone(shop: Shop) -> None:
+    first = post(shop.start_replica())
+    shop.address = f"memory://{uuid.uuid4().hex}"
+    assert post(shop.start_replica(), amount=501)[0] == 422
+    shop.address = f"memory://{uuid.uuid4().hex}"
+    assert post(shop.start_replica()) == first
 
 
 def test_customers_never_share_an_order_whatever_header_they_send(shop: Shop) -> None:

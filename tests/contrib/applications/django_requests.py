@@ -163,13 +163,18 @@ def overlap_all():
 
 
 def refuse_all():
-    """Return the statuses of all recipes while the account is locked, and while the store cannot be opened."""
+    """Return the statuses of all recipes with a locked account and with a missing store, and the answer to every error."""
+    from bank.locks import RefusalMiddleware
+    from error_answers import ERRORS, summarize
+
+    answer = RefusalMiddleware(print).process_exception
+    errors = {name: summarize(answer(None, error)) for name, error in ERRORS.items()}
     customer = Customer()
     with get_client().lock(customer.key):
         held = [customer.send(recipe) for recipe in RECIPES]
     with override_settings(HOLDFAST_ADDRESS="sqlite:///missing/folder/locks.db"):
         down = [customer.send(recipe) for recipe in RECIPES]
-    return {"held": held, "down": down}
+    return {"held": held, "down": down, "errors": errors}
 
 
 def send_and_read(customer, recipe):

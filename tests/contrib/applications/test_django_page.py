@@ -13,6 +13,8 @@ from django.test import override_settings
 
 from kit.django_projects import append_to_files, build_database_settings, run_python
 
+from .error_answers import ANSWERS
+
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "django.md"
 REQUESTS = Path(__file__).with_name("django_requests.py")
 SETTINGS = "mysite.settings"
@@ -152,7 +154,11 @@ def test_every_recipe_loses_an_update_without_its_remedy(tmp_path, address, mist
 
 def test_every_recipe_answers_409_for_a_held_lock_and_503_without_a_store(tmp_path, postgres_url):
     create_project(tmp_path, postgres_url)
-    assert send_requests(tmp_path, "refuse") == {"held": [409] * 5, "down": [503] * 5}
+    assert send_requests(tmp_path, "refuse") == {
+        "held": [409] * 5,
+        "down": [503] * 5,
+        "errors": ANSWERS,
+    }
 
 
 def test_every_recipe_rolls_back_and_invites_no_retry_after_a_lost_lock(tmp_path, postgres_url):

@@ -15,6 +15,7 @@ from kit.mysql import to_sqlalchemy_url
 from kit.waiting import WITHIN_SECONDS
 
 from .deposit_races import AMOUNTS, TOTAL, DepositRace
+from .error_answers import ANSWERS, ERRORS, summarize
 from .page_programs import (
     Edit,
     apply_edits,
@@ -197,6 +198,15 @@ def test_view_that_raises_rolls_back_and_releases(sqlite_url: str, start, observ
     site = start(sqlite_url, (change, f"{change}; session.flush(); raise HTTPException(400)"))
     assert site.deposit(1).status_code == 400
     assert (site.read_balance(), observer.is_locked(KEY)) == (0, False)
+
+
+def test_only_errors_that_changed_nothing_invite_a_repeat(sqlite_url: str, start) -> None:
+    site = start(sqlite_url, ("user.balance += amount", "raise planted"))
+    answers = {}
+    for name, error in ERRORS.items():
+        site.page.planted = error
+        answers[name] = summarize(site.deposit(1))
+    assert answers == ANSWERS
 
 
 @pytest.mark.slow

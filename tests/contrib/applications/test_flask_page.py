@@ -13,6 +13,7 @@ from werkzeug.security import generate_password_hash
 from kit.mysql import to_sqlalchemy_url
 
 from .deposit_races import AMOUNTS, TOTAL, DepositRace
+from .error_answers import ANSWERS, ERRORS, summarize
 from .page_programs import (
     Edit,
     apply_edits,
@@ -193,6 +194,15 @@ def test_lost_lock_invites_no_retry_because_the_deposit_may_be_committed(
     assert (response.status_code, response.headers.get("Retry-After")) == (500, None)
     assert "outcome is unknown" in response.json["error"]
     assert site.read_balance() == balance
+
+
+def test_only_errors_that_changed_nothing_invite_a_repeat(sqlite_url: str, start) -> None:
+    site = start(sqlite_url, ('amount = request.json.get("amount")', "raise current_app.error"))
+    answers = {}
+    for name, error in ERRORS.items():
+        site.app.error = error
+        answers[name] = summarize(site.deposit(1))
+    assert answers == ANSWERS
 
 
 def test_bonus_in_doubt_is_logged_and_not_called_busy(sqlite_url: str, start, caplog) -> None:

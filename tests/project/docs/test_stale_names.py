@@ -11,7 +11,7 @@ THIS_FILE = Path(__file__).relative_to(ROOT).as_posix()
 ALLOWED = {
     "Python": "MetaPathFinder SourceLoader set_default_executor",
     "frameworks": "ATOMIC_REQUESTS FieldInfo LoopExit async_to_sync handle_payment preload_app task_routes",
-    "Celery": "on_success task_always_eager",
+    "Celery": "on_success task_always_eager visibility_timeout",
     "Django": "QueryDict UpdateView bound_method django_db_setup list_editable",
     "Flask": "after_request current_app get_or_404 teardown_appcontext",
     "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths protocol_version",
