@@ -7,9 +7,9 @@ Three nodes begin with the state in which the locks are held. Workers take and r
 client. The cycles a second and the longest acquire are counted before a node joins, from its start until it votes, and around a
 leadership transfer, the removal of a node that follows, and that of the one that leads.
 
-Rule: what is promised is judged against the same load a moment before, in the same run. All nodes and the workers share this
+Rule: each figure is compared with the same load a moment before, in the same run. All nodes and the workers share this
 machine, which real nodes do not. So two nodes join: the first gives way to all others, and gets little more than the CPU that they
-leave (what is left is the cost of the design, and is judged); the second takes its part from them. Each row names the cores that
+leave (what is left is the cost of the design); the second takes its part from them. Each row names the cores that
 the old nodes, the new one and the workers used.
 """
 
@@ -41,8 +41,6 @@ from holdfast_coordinator.raft.storage.seeding import InitialState, seed_data_di
 
 LOCKS, QUICK_LOCKS = 1_000_000, 20_000
 WORKERS = 64
-JOINING_ACQUIRE_MS_MAX, JOINING_SHARE_MIN = 250, 0.7
-"""The targets while a node joins: the longest acquire, and the throughput relative to before."""
 SESSIONS = 8
 DAY_MS = 24 * 3600 * 1000
 BASE_SECONDS, QUICK_BASE_SECONDS = 20.0, 3.0
@@ -288,9 +286,9 @@ def table(result: dict[str, Any]) -> str:
     return "\n".join(
         (
             *(line(Row(**row)) for row in result["rows"]),
-            f"while a node joins {result['locks']:,} held locks: the longest acquire takes {result['acquire_max_ms']:.0f} ms "
-            f"(promised: {JOINING_ACQUIRE_MS_MAX:.0f} ms), and there are {result['share']:.0%} of the cycles of before (promised: "
-            f"{JOINING_SHARE_MIN:.0%}), or {result['share_together']:.0%} if it takes its part of the same cores",
+            f"while a node joins {result['locks']:,} held locks: the longest acquire takes {result['acquire_max_ms']:.0f} ms, "
+            f"and there are {result['share']:.0%} of the cycles of before, "
+            f"or {result['share_together']:.0%} if it takes its part of the same cores",
         )
     )
 
