@@ -81,6 +81,11 @@ def is_repetition(part: Part, earlier: Part) -> bool:
     return is_same_code and is_same_machine
 
 
+def combine_runs(runs: Runs) -> dict[str, Part]:
+    """Return one result for each part."""
+    return {name: combine(parts) for name, parts in runs.items()}
+
+
 def combine(values: Sequence[Any], field: str = "") -> Any:
     """Combine the runs of a part, or their values of one field, into one value of the same shape.
 

@@ -43,20 +43,21 @@ TYPESCRIPT_CLIENTS: Final = {
     "etcd3": "etcd3, two transactions under one lease",
     "etcd3-lock": "etcd3's `lock()`",
 }
-FAST_PATH_LOADS: Final = {
-    "client": "256 tasks",
-    "direct-stream": "32 processes",
-    "short-frames": "32 processes",
-    "sql-pipeline": "`once` on PostgreSQL, 16 processes",
-    "mysql-pipeline": "`once` on MySQL, 16 processes",
-    "sql-direct": "`once` on PostgreSQL, 16 processes",
-    "postgres-uncontended": "PostgreSQL, 8 processes",
-    "postgres-caller": "PostgreSQL, 8 processes",
-    "sqlite-uncontended": "SQLite, 1 process",
-    "sqlite-wakeups": "SQLite, 8 processes on one key",
-    "redis-direct": "Redis, 8 processes",
-    "http": "wrk, 64 connections",
+FAST_PATH_ROWS: Final = {
+    "client": ("first try on the WebSocket, in an asynchronous client", "256 tasks"),
+    "direct-stream": ("direct call to a cluster", "32 processes"),
+    "short-frames": ("short frames", "32 processes"),
+    "sql-direct": ("direct call to a SQL store", "`once` on PostgreSQL, 16 processes"),
+    "redis-direct": ("direct call to Redis", "8 processes"),
+    "sql-pipeline": ("pipeline on PostgreSQL", "`once`, 16 processes"),
+    "mysql-pipeline": ("pipeline on MySQL", "`once`, 16 processes"),
+    "postgres-uncontended": ("uncontended transaction on PostgreSQL", "8 processes"),
+    "postgres-caller": ("the same, sent by the calling thread", "8 processes"),
+    "sqlite-uncontended": ("uncontended transaction on SQLite", "1 process"),
+    "sqlite-wakeups": ("wake-up on SQLite", "8 processes on one key"),
+    "http": ("plain HTTP handler", "wrk, 64 connections"),
 }
+"""The label and the load of each fast path. The page defines the terms."""
 
 
 class DatacenterLoad(NamedTuple):
@@ -262,7 +263,7 @@ def render_baseline(part: Part) -> str:
 
 def render_fast_paths(part: Part) -> str:
     rows = [
-        [name, FAST_PATH_LOADS[name], format_ratio(row["on"], row["off"])]
+        [*FAST_PATH_ROWS[name], format_ratio(row["on"], row["off"])]
         for name, row in part["comparisons"].items()
     ]
     return format_table(["fast path", "load", "on to off"], rows, labels=2)
@@ -410,8 +411,9 @@ def list_disturbances(results: dict[str, Part]) -> Iterator[str]:
             yield f"Other programs used up to {cores:.2f} cores during `{name}`."
 
 
-def describe_run(parts: dict[str, Part], is_complete: bool) -> str:
-    """Describe the machine and the versions of one run, as an item of a list."""
+def describe_run(runs: Runs, is_complete: bool) -> str:
+    """Describe the machine and the versions of the parts that were measured together, as an item of a list."""
+    parts = published.combine_runs(runs)
     first = next(iter(parts.values()))
     facts = first["machine"]
     versions = {"Python": f"{facts['python']} ({facts['python_build']})"}
@@ -431,13 +433,13 @@ def describe_run(parts: dict[str, Part], is_complete: bool) -> str:
 
 def render_runs(runs: Runs) -> str:
     """List every run that contributes to the page, because the machine's speed differs between them."""
-    parts_by_start: dict[str, dict[str, Part]] = {}
+    runs_by_start: dict[str, Runs] = {}
     for name, parts in runs.items():
         for part in parts:
-            parts_by_start.setdefault(part["at"], {})[name] = part
+            runs_by_start.setdefault(part["at"], {}).setdefault(name, []).append(part)
     return "\n".join(
-        describe_run(parts, is_complete=len(parts) == len(runs))
-        for _, parts in sorted(parts_by_start.items())
+        describe_run(together, is_complete=len(together) == len(runs))
+        for _, together in sorted(runs_by_start.items())
     )
 
 
@@ -454,7 +456,8 @@ def list_readme_rows(results: dict[str, Part]) -> Iterator[list[str]]:
     """Yield the README's rows for a cluster, etcd and Redis, whichever system wins them."""
     latency = results["datacenter"]["comparisons"][README_LATENCY]
     cells = (f"{latency[name]['p50_ms']:.1f} ms" for name in SYSTEMS)
-    yield ["acquire at 200 a second, with simulated data centre delays", *cells]
+    yield ["median acquire at 200 a second, with simulated data centre delays", *cells]
+    yield ["the p99 of that acquire", *(f"{latency[name]['p99_ms']:.1f} ms" for name in SYSTEMS)]
 
     for label, *summaries in list_shape_rows(results["shapes"]):
         if label in README_SHAPES:
@@ -478,7 +481,7 @@ def list_readme_rows(results: dict[str, Part]) -> Iterator[list[str]]:
 
 def render_readme(results: dict[str, Part]) -> str:
     """Return the README's figures: a cluster beside etcd and Redis, and then the SQL stores."""
-    table = format_table(["median", *SYSTEMS.values()], list_readme_rows(results))
+    table = format_table(["", *SYSTEMS.values()], list_readme_rows(results))
     rates = []
     for name in README_STORES:
         row = results["stores"]["comparisons"][f"{name}, 8 processes"]
@@ -495,7 +498,7 @@ def wrap(text: str, indent: str = "") -> str:
 
 def publish(runs: Runs) -> None:
     """Write each part between its markers in the performance page, and the headline into the README."""
-    results = {name: published.combine(parts) for name, parts in runs.items()}
+    results = published.combine_runs(runs)
     for name, part in results.items():
         replace_block(PAGE, name, CPU_TIMES.sub("", RENDERERS[name](part)))
     replace_block(PAGE, "runs", render_runs(runs))

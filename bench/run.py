@@ -7,6 +7,7 @@
 
 Each part is a program of its own. If one fails, the others still run, and this program exits with 1.
 The parts that the README quotes are published only together, so naming one of them measures them all.
+The latency parts are published as the median of three runs.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ from measuring import FOLDER, family, flush_disks, parser, say
 
 NAMED_PARTS = ("failover", "sustained", "reconnect")
 """The parts that run only when they are named or published. Each has a program of that name."""
+LATENCY_PARTS = ("datacenter", "latency")
+LATENCY_RUNS = 3
+"""How often a latency part runs when it is published. One stall of the disk sets the p99 of a run, but not the median of three."""
 STEP_SECONDS_MAX = 1800.0
 """A backstop; each program bounds itself."""
 END_SECONDS_MAX = 60.0
@@ -77,37 +81,45 @@ def measure_part(name: str, arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def choose_parts(arguments: argparse.Namespace) -> list[str]:
+    """Return the parts to measure, in order. Repeats come last, so that one disturbance cannot spoil all runs of a part."""
     if not arguments.publish:
         return list(dict.fromkeys(arguments.only or PARTS))
     names = arguments.only or [*PARTS, *NAMED_PARTS]
     if set(names) & set(report.README_PARTS):
         names = [*report.README_PARTS, *names]
-    return list(dict.fromkeys(names))
+    names = list(dict.fromkeys(names))
+    repeated = [name for name in names if name in LATENCY_PARTS]
+    return names + repeated * (LATENCY_RUNS - 1)
 
 
-def publish(results: dict[str, published.Part]) -> None:
-    """Publish the parts of a run, but those of the README only if all of them were measured."""
-    quoted = [name for name in report.README_PARTS if name in results]
-    if 0 < len(quoted) < len(report.README_PARTS):
-        say(f"not published, because another part of the README is missing: {', '.join(quoted)}")
-        results = {name: part for name, part in results.items() if name not in quoted}
-    published.add_run(results)
+def publish(runs: published.Runs, planned: list[str]) -> None:
+    """Publish the parts that have all their planned runs, but those of the README only together."""
+    names = [name for name, parts in runs.items() if len(parts) == planned.count(name)]
+    if not set(report.README_PARTS) <= set(names):
+        names = [name for name in names if name not in report.README_PARTS]
+    if withheld := [name for name in runs if name not in names]:
+        say(
+            f"not published, because a run or a part of the README is missing: {', '.join(withheld)}"
+        )
+    for name in names:
+        for part in runs[name]:
+            published.add_run({name: part})
     report.publish(published.read())
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Measure the chosen parts, saving each in latest.json as soon as it is complete, and return the number left unmeasured."""
+    """Measure the chosen parts, saving each in latest.json as soon as it is complete, and return the number of missing runs."""
     arguments.directory.mkdir(parents=True, exist_ok=True)
     facts = published.collect_facts(arguments.directory, is_quick=arguments.quick)
     latest = published.PATH.with_name("latest.json")
     latest.parent.mkdir(exist_ok=True)
-    names = choose_parts(arguments)
-    results = {}
-    for name in names:
+    planned = choose_parts(arguments)
+    runs: published.Runs = {}
+    for name in planned:
         say(f"-- {name}")
         began = time.perf_counter()
         try:
-            results[name] = measure_part(name, arguments) | facts
+            part = measure_part(name, arguments) | facts
         except (RuntimeError, subprocess.TimeoutExpired, ValueError) as error:
             say(f"FAILED: {name}: {error}")
             continue
@@ -115,11 +127,13 @@ def run(arguments: argparse.Namespace) -> int:
             say(f"interrupted during {name}; keeping the parts before it")
             break
         say(f"   {time.perf_counter() - began:.0f} s")
-        latest.write_text(json.dumps(results, indent=1) + "\n")
+        runs.setdefault(name, []).append(part)
+        latest.write_text(json.dumps(runs, indent=1) + "\n")
     if arguments.publish:
-        publish(results)
+        publish(runs, planned)
+    results = published.combine_runs(runs)
     print(json.dumps(results) if arguments.json else report.render_terminal(results))
-    return len(names) - len(results)
+    return len(planned) - sum(map(len, runs.values()))
 
 
 def main() -> int:

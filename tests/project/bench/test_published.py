@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -47,8 +48,13 @@ def set_p99(parts, milliseconds):
 
 def test_figures_of_the_readme_come_from_the_same_runs(report):
     runs = report.published.read()
-    starts = {tuple(part["at"] for part in runs[name]) for name in report.README_PARTS}
+    starts = {frozenset(part["at"] for part in runs[name]) for name in report.README_PARTS}
     assert len(starts) == 1
+
+
+@pytest.mark.parametrize("name", ["datacenter", "latency"])
+def test_published_latency_is_the_median_of_at_least_three_runs(report, name):
+    assert len(report.published.read()[name]) >= 3
 
 
 def test_publishing_without_names_measures_every_part(report, parts, publish):
@@ -62,7 +68,7 @@ def test_publishing_one_part_of_the_readme_measures_its_other_parts_too(report, 
     assert list_new_parts(report) == set(report.README_PARTS)
 
 
-@pytest.mark.parametrize("failing", ["latency", "stores"])
+@pytest.mark.parametrize("failing", ["payments", "stores"])
 def test_failed_part_keeps_its_old_figures_and_those_that_stand_beside_them(
     report, parts, publish, failing
 ):
@@ -104,12 +110,33 @@ def test_new_version_of_one_peer_leaves_the_parts_of_the_readme_with_the_same_ru
     publish("stores")
     parts["stores"]["versions"]["PostgreSQL"] = "99"
     publish("stores")
-    assert {len(report.published.read()[name]) for name in report.README_PARTS} == {2}
+    counts = {name: len(report.published.read()[name]) for name in report.README_PARTS}
+    assert counts == dict.fromkeys(report.README_PARTS, 2) | {"datacenter": 6}
+
+
+@pytest.mark.parametrize("p99s", list(itertools.permutations([1640, 950, 80])))
+def test_one_disturbed_run_does_not_set_a_published_latency(
+    report, parts, publish, monkeypatch, p99s
+):
+    runs = []
+    for p99 in p99s:
+        set_p99(parts, p99)
+        runs.append(copy.deepcopy(parts["latency"]))
+    monkeypatch.setattr("run.measure_part", Mock(side_effect=runs))
+    assert publish("latency") == 0
+    assert " / 950.0 / " in report.PAGE.read_text()
+
+
+def test_latency_part_with_a_failed_run_is_not_published(report, parts, publish, monkeypatch):
+    runs = [parts["latency"], RuntimeError("no port"), parts["latency"]]
+    monkeypatch.setattr("run.measure_part", Mock(side_effect=runs))
+    assert publish("latency") == 1
+    assert list_new_parts(report) == set()
 
 
 def test_interrupted_run_publishes_its_finished_parts(report, parts, publish, monkeypatch):
     monkeypatch.setattr("run.measure_part", Mock(side_effect=[parts["once"], KeyboardInterrupt]))
-    assert publish("once", "latency", "payments") == 2
+    assert publish("once", "poolers", "payments") == 2
     assert list_new_parts(report) == {"once"}
 
 

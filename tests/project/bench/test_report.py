@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -37,6 +38,17 @@ def test_performance_page_and_readme_match_published_results(report: Any) -> Non
     before = report.PAGE.read_text(), report.README.read_text()
     report.publish(report.published.read())
     assert (report.PAGE.read_text(), report.README.read_text()) == before
+
+
+def test_pages_list_and_measure_every_fast_path_that_the_benchmark_can_switch_off(
+    report: Any,
+) -> None:
+    import fleet
+
+    table = (BENCH.parent / "docs/internals/calls.md").read_text().partition("## Fast paths")[2]
+    first_cells = "".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))
+    assert set(re.findall(r"`(.*?)`", first_cells)) == set(fleet.FAST_PATHS)
+    assert set(report.published.read()["fast-paths"][0]["comparisons"]) == set(fleet.FAST_PATHS)
 
 
 def test_throughput_ratio_compares_measurements_from_the_same_benchmark_round(report: Any) -> None:

@@ -103,9 +103,7 @@ def test_scheduled_job_of_the_once_page_runs_once_on_two_machines(
 
 def test_readme_figures_match_performance_page() -> None:
     performance = (ROOT / "docs" / "internals" / "performance.md").read_text()
-    (table,) = re.findall(
-        r"^\| median \| Holdfast \|.*\n(?:\|.*\n)+", README.read_text(), re.MULTILINE
-    )
+    (table,) = re.findall(r"^\|  \| Holdfast \|.*\n(?:\|.*\n)+", README.read_text(), re.MULTILINE)
     cells = re.findall(r"\| ([\d.,]+)(?: ms)?(?= \|)", table)
     assert cells
     for figure in cells:
