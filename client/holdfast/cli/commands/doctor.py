@@ -47,7 +47,7 @@ from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClusterView
 from holdfast.results.reports import view_of
 from holdfast.runtime.clock import BootClock
-from holdfast.runtime.wall_clock import utc_now
+from holdfast.runtime.wall_clock import wall_time_ms
 from holdfast.stores.capabilities import SQL_STORES
 
 POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0
@@ -172,8 +172,8 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
         of_periods, verified = (
             await periods.check_periods(client) if has_leader(second) else ([], None)
         )
-    now = utc_now()  # certificate expiry is in wall-clock time
-    findings = diagnosis.diagnose(first, second, now_ms=int(now.timestamp() * 1000))
+    now_ms = wall_time_ms()  # certificate expiry is in wall-clock time
+    findings = diagnosis.diagnose(first, second, now_ms=now_ms)
     if open_keys is not None:
         named = doubts.build_finding(open_keys, reconcilers.find_reported_summary(second))
         findings = [named if each.check == doubts.CHECK else each for each in findings]

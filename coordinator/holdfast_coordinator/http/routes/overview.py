@@ -20,7 +20,7 @@ from holdfast.health.finding import Finding
 from holdfast.protocol import bodies, operations, queries
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.results.reports import parse_node_report
-from holdfast.runtime.wall_clock import utc_now
+from holdfast.runtime.wall_clock import wall_time_ms
 from holdfast.table.queries.scanning import is_key_held_or_awaited
 from holdfast.table.queries.top import TopKeysSearch, TopSessionsSearch, trace_wait_chain
 from holdfast_coordinator.http.auth.authentication import get_identity
@@ -173,8 +173,8 @@ class OverviewHandlers:
         """Respond with the health problems that this node can detect by itself."""
         parse_query(request, queries.NO_PARAMETERS)
         report = await read_node_report(self._context, get_identity(request))
-        now = utc_now()  # certificate expiry uses wall-clock time
-        found = _diagnose_node(report, int(now.timestamp() * 1000))
+        now_ms = wall_time_ms()  # certificate expiry uses wall-clock time
+        found = _diagnose_node(report, now_ms)
         views = [
             FindingView(each.check, each.severity, list(each.nodes), each.seen, each.advice)
             for each in found
