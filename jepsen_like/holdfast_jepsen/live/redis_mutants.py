@@ -19,7 +19,7 @@ def grant_extra_permit() -> None:
 
 def skip_group_renewals() -> None:
     """Renew a session without its shared holds, which then end while their holders rely on them."""
-    _change_scripts("renew_share(sid, field, now + ttl)", "")
+    _change_scripts("sharing().renew_share(sid, field, now + ttl)", "")
 
 
 def hide_lost_holds() -> None:

@@ -35,13 +35,15 @@ local function counted(run)
 end
 local redis = {call = counted(redis.call), pcall = counted(redis.pcall)}
 """
+SHARING = "function sharing()"
 PAGE = 10
 
 
 @pytest.fixture
 def server(redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[redis.Redis]:
-    """Yield a client of the server. The store's scripts then add their work to the key `work`."""
-    scripts = {name: COUNTING + source for name, source in SCRIPTS.items()}
+    """Yield a client of the server. The store's scripts then add their work to `work`, and mark a use of groups in `sharing`."""
+    marking = f"{SHARING} call('SET', 'sharing', 1)"
+    scripts = {name: COUNTING + each.replace(SHARING, marking) for name, each in SCRIPTS.items()}
     hashes = {
         name: hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
         for name, source in scripts.items()
@@ -78,6 +80,21 @@ async def hold_keys(raw: Raw, prefix: str, count: int, ttl: float = 3600.0) -> s
 async def add_readers(raw: Raw, key: str, count: int) -> None:
     for _ in range(count):
         assert (await raw.acquire(await raw.session(3600.0), key, mode="shared")).status == 200
+
+
+async def test_only_shared_holds_pay_for_the_functions_of_groups(
+    raw: Raw, server: redis.Redis
+) -> None:
+    holder, rival = await raw.session(), await raw.session()
+    grant = await raw.acquire(holder, "k")
+    assert (await raw.acquire(rival, "k")).status == 409
+    assert (await raw.release(holder, grant.body["token"])).status == 200
+    assert (await raw.acquire(rival, "k")).status == 200
+    await raw.call("/sessions/close", session=rival)
+    assert not server.exists("sharing")
+
+    await add_readers(raw, "k", 1)
+    assert server.exists("sharing")
 
 
 @pytest.mark.parametrize(
