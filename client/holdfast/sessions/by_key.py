@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from holdfast.errors import LossCode
 from holdfast.grant import Grant, hold_of
@@ -72,7 +74,7 @@ LOSS_IS_LOGGED: Final = ""
 """The reason for which a release of a lost lock frees nothing. It is not logged again."""
 
 
-class ReleasePlan(NamedTuple):
+class ReleasePlan(msgspec.Struct, frozen=True):
     """What one `release_lock` call must do."""
 
     own: ClientHold | str

@@ -133,8 +133,8 @@ class HoldRegistry:
         """Return the locks of `acquire_lock` that were granted before `hold` on any of its keys, and are still registered."""
         earlier: list[ClientHold] = []
         for key in hold.response.keys:
-            found = list(self.by_key.get(key, {}).values())
-            if len(found) > 1 and hold in found:
+            holds = self.by_key.get(key, {})
+            if len(holds) > 1 and hold in (found := list(holds.values())):
                 earlier += [each for each in found[: found.index(hold)] if each.is_manual]
         return earlier
 

@@ -38,8 +38,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Literal, TypeAlias
+
+import msgspec
 
 from holdfast.runtime.contexts import find_pool_job
 from holdfast.sessions import evidence
@@ -54,7 +55,7 @@ Claim: TypeAlias = Literal["own", "handed over", "foreign", "ambiguous"]
 """How a caller relates to a lock. `release_lock` frees it in the first two cases, and `grant_of` returns it in the first."""
 
 
-class KeyCall(NamedTuple):
+class KeyCall(msgspec.Struct, frozen=True):
     """A call that names a lock by its key."""
 
     key: str
@@ -67,8 +68,7 @@ class KeyCall(NamedTuple):
     """The key objects of the client's recent refused calls."""
 
 
-@dataclass(slots=True)
-class _Claimant:
+class _Claimant(msgspec.Struct):
     """A caller that names a held lock by its key, and what is known without searching its context."""
 
     caller: object
@@ -81,8 +81,7 @@ class _Claimant:
     refused_keys: deque[str]
 
 
-@dataclass(slots=True)
-class _ContextFacts:
+class _ContextFacts(msgspec.Struct):
     """What the claimant's context says about the key."""
 
     has_asked_itself: bool
