@@ -116,6 +116,7 @@ class Shop:
         assert f"`{key}`" in PAGE.read_text()
         replica = self.start_replica(
             ("place_order(order_id, customer, order)", call),
+            ("if order_id not in orders:", "if True:"),
             ("stored = orders[order_id]", 'return {"outcome": type(outcome).__name__}'),
         )
         page = replica.app.state.page
@@ -243,9 +244,18 @@ def test_lock_lost_after_the_work_is_no_refusal_and_no_second_run(shop: Shop, lo
 def test_another_body_gets_422_even_after_the_record_of_the_key_is_gone(shop: Shop) -> None:
     first = post(shop.start_replica())
     shop.address = f"memory://{uuid.uuid4().hex}"
-    assert post(shop.start_replica(), amount=501)[0] == 422
-    shop.address = f"memory://{uuid.uuid4().hex}"
-    assert post(shop.start_replica()) == first
+    replica = shop.start_replica()
+    for _ in range(2):
+        assert post(replica, amount=501)[0] == 422
+        assert post(replica) == first
+
+
+def test_repeat_gets_its_order_after_the_row_was_edited(shop: Shop) -> None:
+    replica = shop.start_replica()
+    _, order = post(replica)
+    shop[order["id"]]["amount"] = 450
+    assert post(replica) == (200, order | {"amount": 450})
+    assert post(replica, amount=450)[0] == 422
 
 
 def test_customers_never_share_an_order_whatever_header_they_send(shop: Shop) -> None:
