@@ -194,9 +194,11 @@ async def test_force_with_lost_reply_stays_unknown_until_a_retry_is_answered(
 @pytest.mark.parametrize("store", ["sqlite"])
 async def test_long_hold_gets_the_advice_for_a_hang_although_nobody_waits(address, page):
     async def lengthen_hold(route):
-        lock = await (await route.fetch()).json()
-        lock["holders"][0]["held_ms"] += 60_000
-        await route.fulfill(json=lock)
+        response = await route.fetch()
+        body = await response.json()
+        for holder in body.get("holders", []):  # the page also lists the keys below this one
+            holder["held_ms"] += 60_000
+        await route.fulfill(response=response, json=body)
 
     async with Workers(address) as workers, serve(address) as console:
         await workers.hold("one", "report")
