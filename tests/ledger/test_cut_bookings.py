@@ -73,6 +73,7 @@ NET_AMOUNTS = {
 """What each call leaves of a capture of 500 with a refund of 100."""
 
 
+@pytest.mark.sampled("address")
 @pytest.mark.parametrize("call", NET_AMOUNTS, ids=lambda each: each.__name__)
 def test_next_holder_books_once_wherever_a_booking_is_cut(address, call):
     def run_victim(relay, name):
