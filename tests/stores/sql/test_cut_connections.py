@@ -156,6 +156,7 @@ def test_another_worker_gets_through_wherever_a_call_is_cut(address, program):
 
 
 @pytest.mark.release
+@pytest.mark.timeout(600)  # it takes minutes, because the cuts share one lock
 def test_another_worker_gets_through_wherever_the_creation_of_the_tables_is_cut(
     postgres_address, monkeypatch
 ):
