@@ -61,7 +61,6 @@ def test_each_scripted_leadership_fault_detects_the_mutant_it_targets(mutant):
     ("owner", "method", "result", "kind", "symptom"),
     [
         (Raft, "resume_leading", None, "late-acks", "did not resume term"),
-        (Election, "_has_pre_vote_quorum", True, "lost-followers", "without the pre-votes"),
         (Election, "is_other_leader_active", False, "early-election", "deposed by one follower"),
         (Node, "abandon", None, "transfer-under-load", "still waits, although its caller"),
         (OrphanCleaner, "withdraw_waiters_of_lost_peers", None, "lost-followers", "still waits"),
@@ -70,7 +69,18 @@ def test_each_scripted_leadership_fault_detects_the_mutant_it_targets(mutant):
 def test_checkers_report_a_violation_when_a_raft_method_is_stubbed_to_return_a_constant(
     owner, method, result, kind, symptom
 ):
-    """Seeds are tried until one shows the symptom, because some symptoms need short election timeouts, which are random."""
-    reasons = (each for seed in range(1, 21) for each in run_scripts((kind,), 6.0, seed).reasons)
     with mock.patch.object(owner, method, return_value=result):
-        assert any(symptom in reason for reason in reasons)
+        reasons = run_scripts((kind,), 6.0).reasons
+    assert any(symptom in reason for reason in reasons), reasons
+
+
+@pytest.mark.release
+def test_checkers_report_a_candidate_that_does_not_count_its_pre_votes():
+    """Only a short election timeout lets the isolated follower stand, and about one seed in four draws one."""
+    reasons = []
+    with mock.patch.object(Election, "_has_pre_vote_quorum", return_value=True):
+        for seed in range(1, 21):
+            reasons += run_scripts(("lost-followers",), 6.0, seed).reasons
+            if any("without the pre-votes" in reason for reason in reasons):
+                return
+    pytest.fail(f"no seed showed the candidate; the reasons were {reasons}")
