@@ -23,7 +23,8 @@ from xml.etree import ElementTree
 import pytest
 
 THIS_TREE: Final = Path(__file__).resolve().parents[1]
-SOURCE_ROOTS: Final = ("client", "coordinator", "jepsen_like")
+SOURCE_ROOTS: Final = ("client", "coordinator")
+"""What each side takes from its own tree. The harness only starts servers here, so both use the installed one, as the cases do."""
 PLUGINS: Final = ("kit.requirements", "kit.cluster", "kit.redis")
 """What the matrix needs of tests/conftest.py. That file is not loaded, because it imports private modules of this version."""
 WORKERS: Final = 4

@@ -6,6 +6,7 @@ from compare_programs import PASSED, THIS_TREE
 
 import holdfast
 import holdfast_coordinator
+from kit.releases import COMMITS
 
 FAULT = """
 import logging
@@ -43,6 +44,13 @@ def test_comparison_lists_what_each_side_saw_in_both_kinds_of_test(tmp_path, cap
     assert "checkout:  failure: the program heard: WARNING holdfast: a planted warning" in output
     assert "[once-one_loop-no_event-sqlite]" in output
     assert "2 differ, 0 fail alike, 0 pass on both sides" in output
+
+
+@pytest.mark.slow
+def test_comparison_runs_on_the_previous_release(checkout, capfd):
+    previous = checkout(list(COMMITS)[-1])
+    assert compare_programs.main([str(previous), "-k", TWO_CASES, "--workers", "0"]) == 0
+    assert "0 differ, 0 fail alike, 2 pass on both sides" in capfd.readouterr().out
 
 
 @pytest.mark.slow
