@@ -258,6 +258,47 @@ def test_repeat_gets_its_order_after_the_row_was_edited(shop: Shop) -> None:
     assert post(replica, amount=450)[0] == 422
 
 
+@pytest.mark.parametrize(
+    ("field", "first", "equal", "other"),
+    [
+        ("extra: set[int]", [0, 8], [8, 0], [8]),
+        ("extra: dict[str, int]", {"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 2, "b": 1}),
+        ("extra: Decimal", "1.5", "1.50", "1.51"),
+        ("renamed: int = Field(alias='extra')", 1, 1, 2),
+    ],
+    ids=["set", "dict", "decimal", "alias"],
+)
+def test_repeat_gets_its_order_if_an_equal_body_has_another_text(
+    shop: Shop, field: str, first: object, equal: object, other: object
+) -> None:
+    imports = "from decimal import Decimal\nfrom pydantic import Field, "
+    replica = shop.start_replica(
+        ("from pydantic import ", imports), ("    item: str\n", f"    item: str\n    {field}\n")
+    )
+    status, order = post(replica, extra=first)
+    assert post(replica, extra=equal) == (status, order) == (200, order)
+    assert post(replica, extra=other)[0] == 422
+    assert shop.amounts == [500]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        "amount: PositiveInt\n    item: str",
+        "item: str\n    amount: PositiveInt\n    note: str = ''",
+    ],
+    ids=["reordered", "added"],
+)
+def test_repeat_gets_its_order_after_a_deploy_has_changed_the_fields(
+    shop: Shop, fields: str
+) -> None:
+    first = post(shop.start_replica())
+    replica = shop.start_replica(("item: str\n    amount: PositiveInt", fields))
+    assert post(replica) == first
+    assert post(replica, amount=501)[0] == 422
+    assert shop.amounts == [500]
+
+
 def test_customers_never_share_an_order_whatever_header_they_send(shop: Shop) -> None:
     replica = shop.start_replica()
     callers = [("k", "ann"), ("k", "bob"), ("k/a", "b"), ("k", "a/b"), ("b/k", "a"), ("ka", "nn")]
