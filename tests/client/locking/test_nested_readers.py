@@ -102,6 +102,15 @@ async def test_permit_is_not_entered_again(cluster: Cluster, hf: holdfast.AsyncC
     assert await cluster.run(waiting)
 
 
+async def test_inner_reader_enters_a_lock_with_a_short_lease(
+    cluster: Cluster, hf: holdfast.AsyncClient
+) -> None:
+    async with hf.shared("k", ttl=1) as outer:
+        writing = await queue_writer(cluster, "k")
+        assert (await read(hf, "k")).token == outer.token
+    assert await cluster.run(writing)
+
+
 @pytest.mark.parametrize("by_grant", [False, True])
 async def test_key_stays_held_for_the_inner_reader_if_the_outer_one_releases_first(
     cluster: Cluster, hf: holdfast.AsyncClient, by_grant: bool

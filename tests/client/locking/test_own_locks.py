@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -49,13 +50,14 @@ class TestWaiting:
         assert hf.release_lock(grants[0])
         assert await dispatching
 
-    async def test_lock_that_a_dispatcher_has_waited_for_is_part_of_its_deadlocks(
-        self, cluster, hf
+    @pytest.mark.parametrize("outer", [None, "a"], ids=["waited for", "held meanwhile"])
+    async def test_oldest_lock_of_a_dispatcher_that_has_waited_is_part_of_its_deadlocks(
+        self, cluster, hf, outer
     ):
         other = cluster.connect()
 
         async def take_the_keys_in_the_other_order():
-            async with other.lock("j"), other.lock("k", wait=600):
+            async with other.lock("j"), other.lock(outer or "k", wait=600):
                 pass
 
         async def release_later(grant):
@@ -64,7 +66,7 @@ class TestWaiting:
 
         async def dispatch():
             releasing = asyncio.create_task(release_later(await hf.lock("k").acquire()))
-            async with hf.lock("k", wait=10):
+            async with hf.lock(outer) if outer else nullcontext(), hf.lock("k", wait=10):
                 rival = asyncio.create_task(take_the_keys_in_the_other_order())
                 await cluster.sleep(1)
                 with pytest.raises(holdfast.Deadlock):

@@ -266,6 +266,13 @@ class TestCallers:
         assert pool(hf.release_lock, "k") is False
         assert "two workers may have run at once" in caplog.text
 
+    def test_holder_that_releases_twice_is_not_told_of_two_workers(self, hf, pool, caplog):
+        assert hf.acquire_lock("k")
+        assert pool(hf.acquire_lock, "k") is False
+        assert [hf.release_lock("k") for _ in range(2)] == [True, False]
+        assert "has released nothing" in caplog.text
+        assert "two workers" not in caplog.text
+
     def test_release_after_an_ignored_refusal_says_that_the_work_was_unprotected(
         self, hf, holdfast_cluster, caplog
     ):

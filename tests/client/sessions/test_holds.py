@@ -92,6 +92,15 @@ def test_registry_counts_grants_per_holder_until_unregistered(plain: bool) -> No
     assert (len(books), books.counts()) == (0, {})
 
 
+def test_lock_that_is_lost_before_its_caller_gets_it_leaves_nothing_registered() -> None:
+    books = Books()
+    hold = books.grant("k", plain=False)
+    assert hold.lose(LossCode.FORCED, "an operator has forced it")
+    assert books.unregister(hold)
+    books.give_to_caller(hold, OTHER)
+    assert books.counts() == {}
+
+
 def test_list_of_manually_acquired_locks_omits_expired_ones_and_those_of_with_blocks() -> None:
     books = Books()
     plain, _ = books.grant("a"), books.grant("b", plain=False)
