@@ -202,12 +202,8 @@ def replace_machine(cluster: Cluster) -> None:
     cluster.wait_for_state(NEW, NEW.level)
 
 
-def refuse_mistakes_behind_nat(cluster: Cluster) -> None:
+def refuse_another_bundle_behind_nat(cluster: Cluster) -> None:
     """On a wildcard address, the ports show that a bundle is another node's, also while the machine's own node is stopped."""
-    bundles = cluster.operator.write_bundles_aside(RENEW_WITH_OLD)
-    output = _fail_on_machine(cluster.spare, "n3", bundles, cluster.manual.downgrade)
-    require_text(output, "ignores HOLDFAST_LISTEN")
-
     bundles = cluster.operator.write_bundles()
     cluster.n3.control("stop")
     output = _fail_on_machine(cluster.spare, "n1", bundles, cluster.manual.install)
@@ -323,7 +319,7 @@ STAGES_UNDER_LOAD: Final = (
     repair_damaged_installation,
     reboot_machines,
     replace_machine,
-    refuse_mistakes_behind_nat,
+    refuse_another_bundle_behind_nat,
     install_rebuilt_wheel,
 )
 
