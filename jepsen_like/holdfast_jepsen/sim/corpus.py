@@ -33,6 +33,7 @@ class CorpusEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
     workload: str = ""
     nodes: int = 0
     pace: int = 0
+    scenario: str = ""
     why: str = ""
     mutant: str = ""
 
@@ -48,6 +49,6 @@ class CorpusEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
             pace=self.pace,
             kinds=self.kinds,
             plan=None if self.plan is None else tuple(Fault(*each) for each in self.plan),
-            scenario="",
+            scenario=self.scenario,
         )
         return run(self.seed, run_options=run_options, fault_seconds=self.fault_seconds)

@@ -12,7 +12,8 @@ from holdfast.table.limits.definitions import Limits
 from holdfast.wire import HTTP_STATUS, Code
 from holdfast_jepsen.checker.ordering import check_session_lifetimes
 from holdfast_jepsen.history import History, Lease, Operation
-from holdfast_jepsen.sim.checker.final_answers import FinalAnswerChecker, session_ref
+from holdfast_jepsen.sim.checker.final_answers import FinalAnswerChecker
+from holdfast_jepsen.sim.checker.reused_sessions import session_ref
 from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL
 
 IMPLICIT = ACQUIRE(key="k", session="s", request_id=1, ttl_ms=1000)

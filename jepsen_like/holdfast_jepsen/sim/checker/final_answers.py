@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.table.formats.levels import REFUSED_ACQUIRES_LEVEL
-from holdfast_jepsen.sim.node.server import SESSION_REF_KEY
-from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, OPEN, session_refs
+from holdfast_jepsen.sim.checker.reused_sessions import allow_unreported_grants, excuse_reuse
+from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, OPEN
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -31,8 +31,6 @@ ENDED_CODES: Final = frozenset({"not_held", "session_expired", "no_such_session"
 """The answers which say that an acquire is over, but not whether it was granted before."""
 SESSIONS_PER_RUN_MAX: Final = 5_000
 """More sessions than end in one run. A cluster that remembers this many forgets none."""
-
-session_ref = session_refs(SESSION_REF_KEY)
 
 
 def is_final(response: Response) -> bool:
@@ -127,11 +125,12 @@ class FinalAnswerChecker:
             violations = list(_check_session(acquires, granted))
             was_created = bool(granted) if acquires[0].is_implicit else self._openings[session] > 1
             if violations and was_created and self._may_be_reused(acquires, granted):
-                self._excuse_reuse(session, granted)
+                self.tokens_of_reused_sessions.update(granted)
+                excuse_reuse(self._cluster.history, session, granted)
             else:
                 found += violations
             if any(each.is_before_upgrade for each in acquires):
-                self._allow_unreported_grants(session, granted)
+                allow_unreported_grants(self._cluster.history, session, granted)
         return found
 
     def _may_be_reused(self, acquires: list[_Acquire], granted: dict[int, Any]) -> bool:
@@ -143,22 +142,6 @@ class FinalAnswerChecker:
         first = acquires[0]
         is_too_late = first.is_implicit and min(granted) > first.token_max
         return not is_too_late and remembered < SESSIONS_PER_RUN_MAX
-
-    def _excuse_reuse(self, session: str, granted: dict[int, tuple[str, ...]]) -> None:
-        """Drop the session's leases, which the history cannot tell apart, and let it explain the further grants."""
-        history, ref = self._cluster.history, session_ref(session)
-        history.leases[:] = [each for each in history.leases if each.session != ref]
-        self.tokens_of_reused_sessions.update(granted)
-        self._allow_unreported_grants(session, granted)
-
-    def _allow_unreported_grants(self, session: str, granted: dict[int, tuple[str, ...]]) -> None:
-        """Add an acquire with an unknown outcome to the history for each grant that no worker has received."""
-        operations, ref = self._cluster.history.operations, session_ref(session)
-        asked = [each for each in operations if each.session == ref and each.kind == "acquire"]
-        for token in sorted(granted.keys() - {each.token for each in asked}):
-            first = next(each for each in asked if each.keys == granted[token])
-            unknown = replace(first, returned=None, result="unknown", token=0, holders=(), done=0)
-            operations.append(unknown)
 
 
 def _check_session(acquires: list[_Acquire], granted: dict[int, tuple[str, ...]]) -> Iterator[str]:

@@ -123,6 +123,10 @@ class RaftInvariants:
         self.states: dict[int, tuple[Any, ...]] = {}
         """For each log index, the state of the first node that applied it."""
         self.tokens: dict[int, tuple[str, tuple[str, ...]]] = {}
+        self.session_creations: Counter[str] = Counter()
+        """How often the log has created each explicit session."""
+        self.reused_sessions: set[str] = set()
+        """The sessions that were granted a lock after the log had created them a second time."""
         self.previous_holds = PreviousHoldChecker()
         self.last_token = 0
         self.waiting_since: dict[Origin, int] = {}
@@ -481,6 +485,8 @@ class RaftInvariants:
         """
         if (wrong := self.previous_holds.check_grant(grant, is_lookup=is_lookup)) is not None:
             self.report_violation(wrong)
+        if self.session_creations[grant.session] > 1:
+            self.reused_sessions.add(grant.session)
         self._record_token(grant.token, grant.session, grant.keys)
 
     def on_redis_grant(self, event: EventRecord) -> None:

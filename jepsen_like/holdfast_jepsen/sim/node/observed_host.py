@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from holdfast.table.event_log import EventRecord, compute_block_hash
 from holdfast.table.formats import record_store
 from holdfast.table.invariants import check_invariants
-from holdfast.table.outcomes import Applied, Granted, Marked
+from holdfast.table.outcomes import Applied, Granted, Marked, SessionOpened
 from holdfast_coordinator.node.node import NodeHooks
 from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 
@@ -129,6 +129,8 @@ class ObservedHost:
             if isinstance(outcome, Granted):
                 self._report_redis_grants(redis_grants, outcome.token)
                 self._invariants.on_grant(outcome, is_lookup=self._may_be_lookup(outcome.token))
+            elif isinstance(outcome, SessionOpened) and outcome.created:
+                self._invariants.session_creations[outcome.session] += 1
             elif isinstance(outcome, Marked):
                 hold = self._node.machine.state.holds.get(outcome.token)
                 if hold is None or hold.stage == "lookup":
