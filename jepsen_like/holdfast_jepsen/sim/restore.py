@@ -158,7 +158,7 @@ def _check_restored(
     after = stores.load_backup(stores.download_backup(reader), settings.limits)
     check_invariants(after)
     yield from _find_restore_errors(before.state, after.state, keep_holds=keep_holds)
-    history = _verify_event_log(before.event_log)
+    history = _verify_event_log(before.event_log, _find_last_unreadable(before.event_log))
     yield from _check_continuity(after, history, max(highest_token, before.last_token))
     if before.event_log.archive is not None:
         export = export_event_log(
@@ -201,6 +201,15 @@ def _find_restore_errors(before: State, after: State, *, keep_holds: bool) -> It
             yield f"nobody knows that token {last.token} of {key} was {last.ended}"
 
 
+def _find_last_unreadable(event_log: EventLog) -> int:
+    """Return the revision up to which a backup's history cannot be exported.
+
+    A node that has received a damaged history keeps it until its next snapshot. A restore from its files must salvage it.
+    """
+    is_damaged = event_log.archive is not None and event_log.archive.damage is not None
+    return event_log.first_revision_in_memory - 1 if is_damaged else 0
+
+
 def _verify_across_gaps(lines: list[bytes]) -> verifying.Verified:
     """Verify an exported event history, and accept the gaps that damage to the history may have left."""
     try:
@@ -209,9 +218,10 @@ def _verify_across_gaps(lines: list[bytes]) -> verifying.Verified:
         return incomplete.found
 
 
-def _verify_event_log(event_log: EventLog) -> tuple[verifying.Verified, str]:
+def _verify_event_log(event_log: EventLog, after: int = 0) -> tuple[verifying.Verified, str]:
     """Export and verify an event log. Return the result, and the hash that its last block will have if nothing is appended."""
-    lines = b"".join(export_event_log(event_log, CLUSTER, 0, across_gaps=True)).splitlines()
+    export = export_event_log(event_log, CLUSTER, after, across_gaps=True)
+    lines = b"".join(export).splitlines()
     found = _verify_across_gaps(lines)
     first = found.last_revision + 1 - found.uncovered
     reader = verifying._ExportReader(lines[len(lines) - 1 - found.uncovered :])
