@@ -309,7 +309,7 @@ def count(begin):
                 with begin() as it:
                     it.execute(query).all()
                     it.commit()
-    return pstats.Stats(profile).total_calls
+    return pstats.Stats(profile).total_calls / 20
 
 kinds = (lambda: Session(engine), engine.connect)
 before = [count(each) for each in kinds]
@@ -317,7 +317,7 @@ with holdfast.connect_sync("memory://") as hf, Session(engine) as session:
     options = {"find": None, "book": lambda _: session.execute(query), "resend_for": 0, "transaction": session}
     with session.begin():
         hf.payment("p", **options)(lambda: holdfast.Paid("p"))()
-print(*(count(each) / calls for each, calls in zip(kinds, before)))
+print(*(count(each) - calls for each, calls in zip(kinds, before)))
 """
 
 
@@ -325,7 +325,7 @@ print(*(count(each) / calls for each, calls in zip(kinds, before)))
 def test_handler_adds_few_calls_to_unrelated_transactions():
     output = subprocess.check_output([sys.executable, "-c", COUNT_CALLS], text=True)  # noqa: S603 - this Python
     of_session, of_connection = map(float, output.split())
-    assert (of_session < 1.25, of_connection < 1.1) == (True, True), output
+    assert (of_session < 68, of_connection < 13) == (True, True), output
 
 
 # -- snapshots
