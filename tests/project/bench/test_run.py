@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import select
 import signal
 import subprocess
@@ -17,9 +16,7 @@ BENCH = Path(__file__).parents[3] / "bench"
 STUBBORN = """
 import signal, subprocess, sys
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
-server = subprocess.Popen(
-    [sys.executable, "-c", "import signal; signal.pause()"], start_new_session=True, stdout=subprocess.DEVNULL
-)
+server = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"], start_new_session=True)
 print(server.pid, flush=True)
 server.wait()
 """
@@ -47,11 +44,10 @@ def test_hung_benchmark_step_is_killed_with_its_servers(run: Any) -> None:
     command = [sys.executable, "-c", STUBBORN]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:  # noqa: S603 - ours
         assert program.stdout is not None
-        server = os.pidfd_open(int(program.stdout.readline()))
-        try:
-            run.end(program, 0.1)
-            assert program.returncode == -signal.SIGKILL
-            ended, _, _ = select.select([server], [], [], 10)
-            assert ended
-        finally:
-            os.close(server)
+        assert program.stdout.readline()
+        run.end(program, 0.1)
+        assert program.returncode == -signal.SIGKILL
+        # The server has inherited the pipe, so the output ends only when the server does.
+        ended, _, _ = select.select([program.stdout], [], [], 10)
+        assert ended
+        assert program.stdout.read() == ""
