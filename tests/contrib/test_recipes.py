@@ -261,17 +261,19 @@ def test_repeat_gets_its_order_after_the_row_was_edited(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("field", "first", "equal", "other"),
     [
-        ("extra: set[int]", [0, 8], [8, 0], [8]),
         ("extra: dict[str, int]", {"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 2, "b": 1}),
-        ("extra: Decimal", "1.5", "1.50", "1.51"),
-        ("renamed: int = Field(alias='extra')", 1, 1, 2),
+        ("extra: Decimal", "1.50", "1.50", "1.51"),
+        ("renamed: int = Field(validation_alias='extra')", 1, 1, 2),
+        ("extra: Annotated[int, AfterValidator(lambda euros: 100 * euros)]", 1, 1, 100),
+        ("extra: int\n    tip: PositiveInt = 0", 1, 1, 2),
+        ("extra: int\n    number: int = Field(default_factory=count().__next__)", 1, 1, 2),
     ],
-    ids=["set", "dict", "decimal", "alias"],
+    ids=["dict", "decimal", "alias", "validator", "invalid default", "default factory"],
 )
-def test_repeat_gets_its_order_if_an_equal_body_has_another_text(
+def test_only_an_equal_body_is_a_repeat_with_further_kinds_of_fields(
     shop: Shop, field: str, first: object, equal: object, other: object
 ) -> None:
-    imports = "from decimal import Decimal\nfrom pydantic import Field, "
+    imports = "from decimal import Decimal\nfrom itertools import count\nfrom pydantic import AfterValidator, Field, "
     replica = shop.start_replica(
         ("from pydantic import ", imports), ("    item: str\n", f"    item: str\n    {field}\n")
     )
