@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.nemesis.schedule import KINDS, Fault
+from holdfast_jepsen.sim.checker import reused_sessions
 from holdfast_jepsen.sim.corpus import CorpusEntry
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
@@ -42,6 +43,16 @@ def test_saved_regression_schedules_fail_only_with_their_bug_restored(path: Path
     if entry.mutant:
         with BY_NAME[entry.mutant].applied():
             assert entry.run().verdict == "invalid", "the entry misses its bug: choose another seed"
+
+
+@pytest.mark.release
+def test_second_grant_is_a_violation_if_the_cluster_should_remember_every_session(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    text = (CORPUS / "session-created-again.json").read_bytes()
+    monkeypatch.setattr(reused_sessions, "SESSIONS_PER_RUN_MAX", 0)
+    reasons = msgspec.json.decode(text, type=CorpusEntry).run().reasons
+    assert any("was told of no acquire" in each for each in reasons), reasons
 
 
 @pytest.mark.release

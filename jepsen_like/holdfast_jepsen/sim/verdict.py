@@ -13,7 +13,7 @@ from holdfast_jepsen.checker import (
     unclean_ends,
     watches,
 )
-from holdfast_jepsen.sim.checker.reused_sessions import excuse_reuse
+from holdfast_jepsen.sim.checker.reused_sessions import excuse_reuse, may_forget_sessions
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster, session_ref
 from holdfast_jepsen.sim.workload import random_operations
@@ -46,7 +46,7 @@ def check_cluster(cluster: Cluster) -> tuple[list[str], list[str], tuple[Operati
     found = invariants.violations + history.client_violations
     if cluster.plain_http is not None:
         found += cluster.plain_http.check()
-    for reused in sorted(invariants.reused_sessions):
+    for reused in sorted(invariants.reused_sessions) if may_forget_sessions(cluster) else ():
         tokens = {token: keys for token, (it, keys) in invariants.tokens.items() if it == reused}
         excuse_reuse(history, reused, tokens)
     if (payments := cluster.payments) is not None:

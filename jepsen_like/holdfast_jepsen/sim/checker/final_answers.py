@@ -18,7 +18,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.table.formats.levels import REFUSED_ACQUIRES_LEVEL
-from holdfast_jepsen.sim.checker.reused_sessions import allow_unreported_grants, excuse_reuse
+from holdfast_jepsen.sim.checker.reused_sessions import (
+    allow_unreported_grants,
+    excuse_reuse,
+    may_forget_sessions,
+)
 from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, OPEN
 
 if TYPE_CHECKING:
@@ -29,8 +33,6 @@ if TYPE_CHECKING:
 
 ENDED_CODES: Final = frozenset({"not_held", "session_expired", "no_such_session"})
 """The answers which say that an acquire is over, but not whether it was granted before."""
-SESSIONS_PER_RUN_MAX: Final = 5_000
-"""More sessions than end in one run. A cluster that remembers this many forgets none."""
 
 
 def is_final(response: Response) -> bool:
@@ -138,10 +140,9 @@ class FinalAnswerChecker:
 
         An implicit session ends only after a grant, so a first grant that follows a final answer is never excused.
         """
-        remembered = self._cluster.servers[0].settings.limits.ended_sessions_max
         first = acquires[0]
         is_too_late = first.is_implicit and min(granted) > first.token_max
-        return not is_too_late and remembered < SESSIONS_PER_RUN_MAX
+        return not is_too_late and may_forget_sessions(self._cluster)
 
 
 def _check_session(acquires: list[_Acquire], granted: dict[int, tuple[str, ...]]) -> Iterator[str]:

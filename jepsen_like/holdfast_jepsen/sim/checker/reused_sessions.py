@@ -1,8 +1,7 @@
 """Amends a history for sessions that the cluster has created twice.
 
 Once the cluster has forgotten an ended session (`ended_sessions_max`), a late copy of a request can create that session again.
-A late copy of an acquire is then granted again, and no client hears of that. The reference model checks that no session is
-forgotten too early.
+A late copy of an acquire is then granted again, and no client hears of that.
 """
 
 from __future__ import annotations
@@ -17,8 +16,17 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from holdfast_jepsen.history import History
+    from holdfast_jepsen.sim.nodes import Nodes
+
+SESSIONS_PER_RUN_MAX: Final = 5_000
+"""More sessions than end in one run. A cluster that remembers this many forgets none."""
 
 session_ref: Final = session_refs(SESSION_REF_KEY)
+
+
+def may_forget_sessions(cluster: Nodes) -> bool:
+    """Return whether the cluster's limit lets it forget an ended session within one run."""
+    return cluster.servers[0].settings.limits.ended_sessions_max < SESSIONS_PER_RUN_MAX
 
 
 def excuse_reuse(history: History, session: str, granted: Mapping[int, tuple[str, ...]]) -> None:
