@@ -15,7 +15,6 @@ import msgspec
 
 from holdfast import wire
 from holdfast.portable import RECORDS_PER_IMPORT_MAX, RECORDS_PER_PAGE_MAX, PortableRecord
-from holdfast.text.text_encoding import encoding_from_bom, looks_like_utf16
 from holdfast.wire import AttemptMark, ReleaseOutcome, document
 
 # These patterns parse msgspec's error messages; `tests/coordinator/http` fails if their wording changes.
@@ -395,8 +394,9 @@ class Decoder(Generic[T]):
         except msgspec.ValidationError as error:
             raise_validation_problem(str(error))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            kind = "msgpack" if msgpack else "JSON"
-            raise _bad_request(BODY, f"not valid {kind}: {_describe_error(data, error)}") from None
+            kind = "msgpack" if msgpack else "JSON in UTF-8"
+            cause = error if data else "the body is empty"
+            raise _bad_request(BODY, f"not valid {kind}: {cause}") from None
 
     def _without_nulls(self, data: bytes, *, msgpack: bool) -> bytes | None:
         """Re-encode a body without its null optional fields, or return None if it has none."""
@@ -419,16 +419,6 @@ def _bad_request(field: str, detail: str) -> Exception:
     from holdfast.protocol.problems import bad_request
 
     return bad_request(field, detail)
-
-
-def _describe_error(data: bytes, error: Exception) -> str:
-    if not data:
-        return "the body is empty"
-    if encoding_from_bom(data) is not None:
-        return "the body begins with a byte-order mark; send UTF-8 without one"
-    if looks_like_utf16(data):
-        return "the body is UTF-16; send UTF-8"
-    return str(error)
 
 
 def raise_validation_problem(message: str) -> NoReturn:

@@ -49,17 +49,10 @@ def test_null_optional_field_is_treated_as_absent(
         assert refused.value.field == name
 
 
-@pytest.mark.parametrize(
-    ("encoding", "words"),
-    [
-        ("utf-8-sig", "the body begins with a byte-order mark; send UTF-8 without one"),
-        ("utf-16", "the body begins with a byte-order mark; send UTF-8 without one"),
-        ("utf-16-le", "the body is UTF-16; send UTF-8"),
-    ],
-)
-def test_non_utf8_body_error_names_the_encoding(encoding: str, words: str) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+def test_body_that_is_not_plain_utf8_is_refused(encoding: str) -> None:
     body = json.dumps({"key": "k/1", "ttl_ms": 2000}).encode(encoding)
-    with pytest.raises(Problem, match=words):
+    with pytest.raises(Problem, match="not valid JSON in UTF-8: JSON is malformed"):
         bodies.decode_acquire(body, msgpack=False)
 
 
