@@ -66,13 +66,13 @@ async def serve_through_a_failover(cluster):
 async def test_nodes_serve_behind_forwarded_ports(
     new_prefixed_cluster, monkeypatch, checkout, old_node
 ):
-    """The proxies stand for `docker run -p`. A node of 0.6.0 must not notice that its peers are behind them."""
+    """The proxies stand for `docker run -p`. A node of the previous release must not notice that its peers are behind them."""
     cluster = new_prefixed_cluster()
     async with contextlib.AsyncExitStack() as stack:
         for name in NAMES:
             if name == old_node:
-                source = checkout("0.6.0")
-                cluster.prefixes[name] = ("env", f"PYTHONPATH={source}/client:{source}/coordinator")
+                source_roots = f"{checkout}/client:{checkout}/coordinator"
+                cluster.prefixes[name] = ("env", f"PYTHONPATH={source_roots}")
                 continue
             http, raft = find_free_ports(2)
             for announced, port in ((cluster._http, http), (cluster._raft, raft)):

@@ -9,7 +9,7 @@
 * `pgbouncer`, `rabbitmq`, `web_servers`: other servers. Their tests use the `external_programs` fixture.
 * `providers`, `stripe_provider`: fake providers for `once` and `payment`, and a server around the mock of Stripe.
 * `django_projects`: writes the settings of a Django project, and runs its programs in a subprocess.
-* `releases`: the source of earlier releases.
+* `releases`: the source of the previous release.
 * `proxy`: a TCP proxy that loses replies and cuts connections.
 * `forking`, `mounts`: run test programs that fork, or that see a bind-mounted file.
 * `scripted_node`: the metrics of a node, without a cluster.

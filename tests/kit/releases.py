@@ -1,47 +1,33 @@
-"""A fixture that provides the source of earlier releases, taken from this repository's git history."""
+"""A fixture that provides the source of the previous release, taken from this repository's git history.
+
+Only that release may run beside this tree. What earlier releases stored is frozen in tests/fixtures.
+"""
 
 from __future__ import annotations
 
 import subprocess
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
 from kit.archives import unpack
 from kit.requirements import cannot_run
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 ROOT: Final = Path(__file__).parents[2]
-COMMITS: Final = {
-    "0.1.0": "cc0b7a0",
-    "0.2.0": "ef995336",
-    "0.3.0": "24f6d67d",
-    "0.4.0": "e8cafdca",
-    "0.5.0": "583f07c9",
-    "0.6.0": "778f2507",
-    "0.7.0": "220c3d5d",
-}
+PREVIOUS_RELEASE: Final = "0.8.0"
+PREVIOUS_COMMIT: Final = "dc8def61"
 SOURCE_ROOTS: Final = ("client", "coordinator", "jepsen_like")
 
 
-@pytest.fixture(scope="module")
-def checkout(
-    external_programs: None, tmp_path_factory: pytest.TempPathFactory
-) -> Callable[[str], Path]:
-    """Return a function that unpacks the source of a release, once."""
-    base = tmp_path_factory.mktemp("releases")
-
-    def unpack_release(release: str) -> Path:
-        archive = base / f"{release}.tar"
-        if not archive.exists():
-            command = ["git", "archive", "-o", archive, COMMITS[release], *SOURCE_ROOTS]
-            done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False, timeout=60)  # noqa: S603 - a fixed command
-            if done.returncode:
-                cannot_run("older_releases", f"git lacks {release}: {done.stderr.decode()}")
-            unpack(archive, base / release)
-        return base / release
-
-    return unpack_release
+@pytest.fixture(scope="session")
+def checkout(external_programs: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory with the `SOURCE_ROOTS` of the previous release. Tests share it, and must not change it."""
+    base = tmp_path_factory.mktemp("release")
+    archive, source = base / "source.tar", base / PREVIOUS_RELEASE
+    command = ["git", "archive", "-o", archive, PREVIOUS_COMMIT, *SOURCE_ROOTS]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False, timeout=60)  # noqa: S603 - a fixed command
+    if done.returncode:
+        cannot_run("older_releases", f"git lacks {PREVIOUS_RELEASE}: {done.stderr.decode()}")
+    unpack(archive, source)
+    return source

@@ -129,7 +129,7 @@ def test_rewind_needs_its_workload_and_a_store_of_its_own(tmp_path, capsys, opti
 @pytest.mark.timeout(740)
 @pytest.mark.parametrize("store", STORES)
 def test_everything_ends_after_a_rewind_beside_older_clients(tmp_path, checkout, store):
-    done = live("--store", store, *REWINDS, "--beside", str(checkout("0.6.0")), out=tmp_path)
+    done = live("--store", store, *REWINDS, "--beside", str(checkout), out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "endings of" in done.stdout
 

@@ -25,7 +25,7 @@ SERVERS = (pytest.param("postgresql", marks=pytest.mark.needs("postgres_server")
 
 
 def test_short_run_on_sqlite_beside_older_clients_is_valid(tmp_path, checkout):
-    options = ("--store", "sqlite", "--time", "8", "--beside", str(checkout("0.5.0")))
+    options = ("--store", "sqlite", "--time", "8", "--beside", str(checkout))
     done = live(*WORKLOAD, *options, out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "to older clients" in done.stdout
@@ -34,9 +34,8 @@ def test_short_run_on_sqlite_beside_older_clients_is_valid(tmp_path, checkout):
 
 @pytest.mark.release
 @pytest.mark.parametrize("store", SERVERS)
-@pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
-def test_run_on_a_server_beside_older_clients_is_valid(tmp_path, checkout, store, release):
-    options = ("--store", store, "--time", "30", "--beside", str(checkout(release)))
+def test_run_on_a_server_beside_older_clients_is_valid(tmp_path, checkout, store):
+    options = ("--store", store, "--time", "30", "--beside", str(checkout))
     done = live(*WORKLOAD, *options, out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -44,7 +43,7 @@ def test_run_on_a_server_beside_older_clients_is_valid(tmp_path, checkout, store
 @pytest.mark.release
 @pytest.mark.parametrize("mutant", ["extra-permit", "unrenewed-group"])
 def test_run_with_a_planted_bug_is_invalid(tmp_path, checkout, mutant):
-    options = ("--store", "sqlite", "--time", "40", "--beside", str(checkout("0.5.0")))
+    options = ("--store", "sqlite", "--time", "40", "--beside", str(checkout))
     done = live(*WORKLOAD, *options, "--mutant", mutant, out=tmp_path)
     assert done.returncode == 1, done.stdout + done.stderr
     assert "no order explains the answers" in done.stdout
@@ -52,9 +51,8 @@ def test_run_with_a_planted_bug_is_invalid(tmp_path, checkout, mutant):
 
 @pytest.mark.release
 @pytest.mark.usefixtures("redis_server")
-@pytest.mark.parametrize("release", ["0.6.0", "0.7.0"])
-def test_run_on_redis_without_a_failover_is_valid_beside_older_clients(tmp_path, checkout, release):
-    done = live(*WORKLOAD, *ON_REDIS, "--beside", str(checkout(release)), out=tmp_path)
+def test_run_on_redis_without_a_failover_is_valid_beside_older_clients(tmp_path, checkout):
+    done = live(*WORKLOAD, *ON_REDIS, "--beside", str(checkout), out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "to older clients" in done.stdout
 
@@ -75,7 +73,7 @@ def test_run_on_redis_with_a_planted_bug_is_invalid(tmp_path, mutant, violation)
 @pytest.mark.parametrize("store", ["sqlite", SERVERS[0]])
 @pytest.mark.parametrize("mutant", ["", "overlooked-holder"])
 def test_run_of_the_fast_path_is_invalid_only_with_a_planted_bug(tmp_path, checkout, store, mutant):
-    options = ("--store", store, "--time", "20", "--beside", str(checkout("0.5.0")))
+    options = ("--store", store, "--time", "20", "--beside", str(checkout))
     done = live(
         "--workload", "many-keys", "--seed", "1", *options, "--mutant", mutant, out=tmp_path
     )
@@ -140,11 +138,6 @@ def test_force_may_end_the_readers_that_it_lists_or_without_a_response_all(relea
 def test_force_of_an_older_reader_may_end_the_readers_that_it_lists():
     grants = [grant("old1", "a", 1, fence=1), grant("c2", "a", 2, fence=1), grant("c3", "a", 3)]
     assert judge_force(grants, (1, 2)) == "valid"
-
-
-def test_older_clients_run_lock_types_only_if_their_release_has_it(checkout):
-    assert older_clients.choose_workload(checkout("0.5.0"), "lock-types") == "several-keys"
-    assert older_clients.choose_workload(checkout("0.6.0"), "lock-types") == "lock-types"
 
 
 def test_force_ends_a_hold_on_all_its_keys():
