@@ -80,7 +80,6 @@ generate: $(VENV)/.ready-to-develop ## rewrite every generated file from its sou
 	$(call write,tests/demo/sample.py,coordinator/holdfast_demo/sample_messages.jsonl)
 	cp deploy/monitoring/alerts.yml deploy/helm/holdfast/alerts.yml
 	HOLDFAST_WRITE_TRANSCRIPTS=1 $(BIN)/pytest --quiet tests/table/test_transcripts.py
-	$(BIN)/python tools/version_record.py update
 	$(BIN)/python tools/pages/pictures.py
 
 format: $(VENV)/.ready-to-develop ## format the code and apply automatic lint fixes

@@ -1,8 +1,8 @@
-"""Run the matrix of correct programs on another checkout and on this tree, and list each case that differs.
+"""Run the matrix of correct programs on the previous release and on this tree, and list each case that differs.
 
-    git worktree add /tmp/previous <commit>
-    python tools/compare_programs.py /tmp/previous
-    python tools/compare_programs.py /tmp/previous -k "gevent and once"
+    python tools/compare_programs.py
+    python tools/compare_programs.py -k "gevent and once"
+    python tools/compare_programs.py ../other     # another checkout instead of the previous release
 
 Both sides run this tree's `tests/programs`, each with its own client and nodes. The dependencies of both versions must be
 installed in this environment. The exit code is 0 if every case passes on this tree, 1 if one fails, and 2 if a side did not run.
@@ -21,6 +21,7 @@ from typing import Final
 from xml.etree import ElementTree
 
 import pytest
+from previous_release import PREVIOUS, MissingRelease
 
 THIS_TREE: Final = Path(__file__).resolve().parents[1]
 SOURCE_ROOTS: Final = ("client", "coordinator")
@@ -52,10 +53,9 @@ def parse_checkout(text: str) -> Path:
     return checkout
 
 
-def run_matrix(tree: Path, pytest_options: Sequence[str], scratch: Path) -> Outcomes:
+def run_matrix(tree: Path, pytest_options: Sequence[str], report: Path) -> Outcomes:
     """Run the cases with the packages of `tree`. pytest shows its progress, and tests/programs/conftest.py checks the imports."""
     print(f"Running the programs on {tree}", flush=True)
-    report = scratch / "report.xml"
     environment = {
         **os.environ,
         "PYTHONPATH": os.pathsep.join(str(tree / root) for root in SOURCE_ROOTS),
@@ -108,7 +108,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("checkout", type=parse_checkout, help="the root of the other checkout")
+    parser.add_argument(
+        "checkout",
+        nargs="?",
+        type=parse_checkout,
+        help=f"the root of the other checkout (default: {PREVIOUS.version}, from git)",
+    )
     parser.add_argument("-k", default="", metavar="EXPRESSION", help="select cases, as in pytest")
     parser.add_argument("--sample", action="store_true", help="run only the cases of the gate")
     parser.add_argument("--workers", type=int, default=WORKERS, help="pytest's worker processes")
@@ -116,15 +121,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     pytest_options = ["-k", options.k, f"--numprocesses={options.workers}", "--dist=worksteal"]
     if options.sample:
         pytest_options += ["-m", "not release"]
-    sides = []
-    for tree in (options.checkout, THIS_TREE):
-        with tempfile.TemporaryDirectory() as scratch:
-            try:
-                sides.append(run_matrix(tree, pytest_options, Path(scratch)))
-            except SideFailed as error:
-                print(f"compare_programs: {error}", file=sys.stderr)
-                return 2
-    theirs, ours = sides
+    with tempfile.TemporaryDirectory() as folder:
+        scratch = Path(folder).resolve()
+        try:
+            checkout = options.checkout or PREVIOUS.unpack(scratch)
+            theirs = run_matrix(checkout, pytest_options, scratch / "theirs.xml")
+            ours = run_matrix(THIS_TREE, pytest_options, scratch / "ours.xml")
+        except (MissingRelease, SideFailed) as error:
+            print(f"compare_programs: {error}", file=sys.stderr)
+            return 2
     print_comparison(theirs, ours)
     return 0 if all(outcome == PASSED for outcome in ours.values()) else 1
 

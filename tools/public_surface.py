@@ -1,96 +1,85 @@
-"""Collect the public surface of the installed version, and compare it with that of another.
+"""Describes the public interface that the manual shows, and finds the changes that break a program written against it.
 
-A surface has seven parts: the import paths of Python, the Python calls, the command line, the HTTP API, the settings of
-cluster.yml, the commands of the Redis port, and the format levels. Each part maps an item (a function, a command, a body) to its
-members (arguments, options, fields), and each member to a `Need`.
+A *surface* has five parts: Python, the command line, the HTTP API, the settings of cluster.yml, and the commands of the Redis port.
+Each part maps an item (a function, a command, a body) to its members (arguments, options, fields), and each member to a `Need`.
 
-`version_record.py` keeps the surface of each version in tests/fixtures/surface; `first.json` is that of commit b3ce5fc.
-`tests/client/test_surface.py` compares the present version with every kept file.
+The *record* is the surface of the latest release. `version_record.py release` writes it, and `tests/client/test_surface.py` checks
+this tree against it.
 """
 
 from __future__ import annotations
 
 import ast
 import enum
-import importlib
 import importlib.resources
-import importlib.util
 import inspect
 import json
+import pkgutil
 import re
 import textwrap
-from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import click
 import msgspec
 import yaml
+from manual_names import exists, find_names, find_opaque_classes
+
+import holdfast
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+    from pathlib import Path
 
 Need: TypeAlias = Literal["there", "optional", "required", "always"]
 """Callers must pass a `required` member, may pass an `optional` one, and always receive an `always` one. Others are `there`."""
 Part: TypeAlias = dict[str, dict[str, Need]]
 Surface: TypeAlias = dict[str, Part]
 
-MODULES: Final = (
-    "holdfast",
-    "holdfast.client",
-    "holdfast.contrib.celery",
-    "holdfast.contrib.django",
-    "holdfast.contrib.mutex",
-    "holdfast.contrib.prometheus",
-    "holdfast.contrib.starlette",
-    "holdfast.fencing",
-    "holdfast.fencing.dbapi",
-    "holdfast.fencing.idempotency",
-    "holdfast.fencing.postgres",
-    "holdfast.fencing.sql",
-    "holdfast.pytest_plugin",
-    "holdfast.testing",
-    "holdfast.tracing",
-    "holdfast.verifying",
-    "holdfast_ledger",
-)
-"""The public modules, from which the manual's examples import."""
-
-SINGLE_NAMES: Final = {
-    "holdfast.contrib.leading": ["Leadership", "lead", "stop"],
-    "holdfast.once": ["OnceKeywords"],
-    "holdfast.once.reconcile": ["ReconcileKeywords"],
-    "holdfast.options": ["HoldKeywords", "LockKeywords", "LockOptions"],
-    "holdfast.payments.function": ["PaymentKeywords"],
-}
-"""The documented names of modules that the Python reference does not show as a whole."""
-
-OPAQUE_CLASSES: Final = ("holdfast.options.LockOptions",)
-"""The classes that the manual shows without members. Programs do not construct them, so only their names are recorded."""
-
+RECORD: Final = "tests/fixtures/surface/latest-release.json"
 ENTERED: Final = ("__aenter__", "__enter__", "__aiter__", "__iter__", "__call__")
 OBJECT_DEPTH_MAX: Final = 5
 """The limit on nested objects. It is needed because the schema of an explanation is recursive."""
 
 
-def surface(paths: Iterable[str] = ()) -> Surface:
-    """Return the surface of the installed version. `paths` names further modules to import, from an earlier release."""
-    names = {module: _names(module) for module in MODULES} | SINGLE_NAMES
+def read_documented_surface(manual: str) -> Surface:
+    """Return the surface of the installed version, with the Python names that the text `manual` shows."""
+    names = find_names(manual)
+    opaque = find_opaque_classes(manual)
+    methods = {method for name in names - opaque for method in _list_methods(name)}
+    surface = read_surface(names | methods)
+    python = surface["python"]
+    for name in opaque:
+        del python[f"{name}()"]
+        python[name] = {
+            member: need
+            for member, need in python[name].items()
+            if member in ENTERED or f"{name}.{member}" in names
+        }
+    return surface
+
+
+def read_surface(names: Iterable[str]) -> Surface:
+    """Return the surface of the installed version. Its Python part describes the dotted `names`, which must exist."""
     return {
-        "import": _imports(names, paths),
         "python": dict(_python(names)),
         "command": dict(_commands()),
         "http": _merged(_http()),
         "settings": dict(_settings()),
         "redis": _redis_commands(),
-        "format": _format_levels(),
     }
 
 
-def broken(old: Surface, new: Surface) -> list[str]:
+def find_breaks(record: Path) -> list[str]:
+    """Return a message for each item of the file `record` that the installed version lacks, or no longer accepts."""
+    recorded = json.loads(record.read_text())
+    names = {item.removesuffix("()") for item in recorded["python"]}
+    return compare(recorded, read_surface(filter(exists, names)))
+
+
+def compare(old: Surface, new: Surface) -> list[str]:
     """Return a message for each change in `new` that breaks a program written against `old`."""
     found = []
     for part, things in old.items():
-        if part == "format":
-            continue  # callers do not depend on format levels, and a release may drop the lowest
         for thing, pieces in things.items():
             now = new[part].get(thing)
             if now is None:
@@ -113,76 +102,24 @@ def broken(old: Surface, new: Surface) -> list[str]:
     return found
 
 
-def differences(old: Surface, new: Surface) -> list[str]:
-    """Return a line for everything that only one of the surfaces has, compatible or not."""
-    before, after = set(_lines(old)), set(_lines(new))
-    removed, added = sorted(before - after), sorted(after - before)
-    return [f"- {line}" for line in removed] + [f"+ {line}" for line in added]
-
-
-def _lines(found: Surface) -> Iterator[str]:
-    for part, things in found.items():
-        for thing, pieces in things.items():
-            yield f"{part}: {thing}"
-            yield from (f"{part}: {thing}: {piece} ({need})" for piece, need in pieces.items())
-
-
 # -- Python
 
 
-def _names(module: str) -> list[str]:
-    """Return the public names of a module: its `__all__`, or else the names that it defines."""
-    loaded = importlib.import_module(module)
-    listed = getattr(loaded, "__all__", None)
-    if listed is not None:
-        return sorted(listed)
-    constants = inspect.get_annotations(loaded)
-    return sorted(
-        name
-        for name, value in vars(loaded).items()
-        if not name.startswith("_")
-        and (name in constants or getattr(value, "__module__", None) == loaded.__name__)
-        and not isinstance(value, (TypeVar, ParamSpec))
-    )
-
-
-def _imports(names: dict[str, list[str]], paths: Iterable[str]) -> Part:
-    """Return the modules from which each public name can be imported.
-
-    The defining modules count too, because editors generate imports such as `from holdfast.errors import NotAcquired`.
-    """
-    found: Part = {module: dict.fromkeys(its, "there") for module, its in names.items()}
-    for name in names["holdfast"]:
-        value = getattr(importlib.import_module("holdfast"), name)
-        if str(getattr(value, "__module__", "")).startswith("holdfast"):
-            found.setdefault(value.__module__, {})[name] = "there"
-    for path in paths:
-        if importlib.util.find_spec(path) is not None:
-            present = dir(importlib.import_module(path))
-            found.setdefault(path, {}).update(dict.fromkeys(present, "there"))
-    return found
-
-
-def _python(names: dict[str, list[str]]) -> Iterator[tuple[str, dict[str, Need]]]:
-    for module, found in names.items():
-        for name in found:
-            value = getattr(importlib.import_module(module), name)
-            path = f"{module}.{name}"
-            if path in OPAQUE_CLASSES:
-                continue
-            if inspect.isclass(value):
-                yield path, _members(value)
-                if not issubclass(value, enum.Enum):
-                    yield f"{path}()", _arguments(value)
-                yield from _methods(value, path)
-            elif callable(value):
-                yield f"{path}()", _arguments(value)
+def _python(names: Iterable[str]) -> Iterator[tuple[str, dict[str, Need]]]:
+    for name in names:
+        value = pkgutil.resolve_name(name)
+        if inspect.isclass(value):
+            yield name, _members(value)
+            if not issubclass(value, enum.Enum):
+                yield f"{name}()", _arguments(value)
+        elif callable(value):
+            yield f"{name}()", _arguments(value)
+        else:
+            yield name, {}
 
 
 def _is_public(value: type) -> bool:
-    return value.__module__ == "builtins" or value.__name__ in dir(
-        importlib.import_module("holdfast")
-    )
+    return value.__module__ == "builtins" or value.__name__ in dir(holdfast)
 
 
 def _own(value: type) -> list[type]:
@@ -223,11 +160,17 @@ def _assigned_attributes(value: type) -> list[str]:
     ]
 
 
-def _methods(value: type, path: str) -> Iterator[tuple[str, dict[str, Need]]]:
-    for name in {name for each in _own(value) for name in vars(each)}:
-        method = getattr(value, name)
-        if not name.startswith("_") and callable(method):
-            yield f"{path}.{name}()", _arguments(method)
+def _list_methods(name: str) -> list[str]:
+    """Return the dotted names of the public methods of `name`, which has none unless it is a class."""
+    value = pkgutil.resolve_name(name)
+    if not inspect.isclass(value):
+        return []
+    members = {member for each in _own(value) for member in vars(each)}
+    return [
+        f"{name}.{member}"
+        for member in members
+        if not member.startswith("_") and callable(getattr(value, member))
+    ]
 
 
 def _arguments(call: Any) -> dict[str, Need]:
@@ -264,6 +207,8 @@ def _command(command: click.Command, path: str) -> Iterator[tuple[str, dict[str,
     """Describe the arguments and options of a command, with the choices and environment variables of the options."""
     found: dict[str, Need] = {}
     for each in command.params:
+        if isinstance(each, click.Option) and each.hidden:
+            continue
         need: Need = "required" if each.required else "optional"
         words = [*each.opts, *each.secondary_opts] if isinstance(each, click.Option) else []
         for word in words or [f"<{each.name}>"]:
@@ -379,7 +324,7 @@ def _section(kind: Any, path: str) -> Iterator[tuple[str, dict[str, Need]]]:
             yield from _section(each.type, f"{path} {each.encode_name}")
 
 
-# -- the Redis port and the log
+# -- the Redis port
 
 
 def _redis_commands() -> Part:
@@ -392,16 +337,13 @@ def _redis_commands() -> Part:
     return {name: {} for name in names}
 
 
-def _format_levels() -> Part:
-    from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL
-
-    return {f"level {level}": {} for level in range(LOWEST_LEVEL, HIGHEST_LEVEL + 1)}
-
-
-def written(found: Surface) -> str:
+def format_record(found: Surface) -> str:
     """Format a surface as JSON with one line for each item, so that diffs are readable."""
     parts = []
     for part, things in found.items():
-        lines = [f"  {json.dumps(name)}: {json.dumps(things[name])}" for name in sorted(things)]
+        lines = [
+            f"  {json.dumps(name)}: {json.dumps(things[name], sort_keys=True)}"
+            for name in sorted(things)
+        ]
         parts.append(f" {json.dumps(part)}: {{\n" + ",\n".join(lines) + "\n }")
     return "{\n" + ",\n".join(parts) + "\n}\n"

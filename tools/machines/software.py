@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from long_runs import log
+from previous_release import PREVIOUS
 
 import holdfast
 from holdfast.table.formats.levels import HIGHEST_LEVEL
@@ -32,8 +33,7 @@ class Release(NamedTuple):
         return f"holdfast_locks-{self.version}-py3-none-any.whl"
 
 
-OLD_COMMIT: Final = "220c3d5d"
-OLD: Final = Release("0.7.0", 12)
+OLD: Final = Release(PREVIOUS.version, PREVIOUS.level)
 NEW: Final = Release(holdfast.__version__, HIGHEST_LEVEL)
 
 
@@ -64,7 +64,7 @@ def _build_base(host: Host) -> Path:
 def provide_releases(host: Host) -> None:
     """Put the source of each release into /share/VERSION, and the wheels that it needs into /share/index."""
     exports = {
-        OLD: f"git archive {OLD_COMMIT}",
+        OLD: f"git archive {PREVIOUS.commit}",
         NEW: "git ls-files -z --cached --others --exclude-standard | tar -c --ignore-failed-read --null -T -",
     }
     for release, export in exports.items():

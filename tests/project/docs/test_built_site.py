@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import fcntl
-import json
 import os
+import pkgutil
 import re
 import shutil
 import subprocess
 import sys
+from inspect import ismodule
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -16,9 +17,9 @@ from urllib.parse import urlsplit
 import manual
 import pytest
 import pytest_asyncio
+from manual_names import exists, find_names
 from playwright.async_api import expect
 
-import holdfast
 from coordinator.console.browsing import chromium, program
 from kit.requirements import cannot_run
 
@@ -145,19 +146,16 @@ async def test_python_reference_shows_values_of_defaults(site: Path, page: Page)
     assert "_SECONDS" not in text
 
 
-async def test_python_reference_shows_exactly_the_recorded_names_of_each_module(site: Path) -> None:
+async def test_python_reference_shows_exactly_the_names_that_a_release_records(site: Path) -> None:
     """Without `members`, the entry of a module also shows the names that are not in its `__all__`."""
-    record = json.loads(
-        (manual.ROOT / f"tests/fixtures/surface/{holdfast.__version__}.json").read_text()
-    )
     pages = [each for each in PAGES if each.parent.name == "python"]
     html = "".join((site / page.with_suffix(".html")).read_text() for page in pages)
     shown = set(re.findall(r'<h\d id="(holdfast[\w.]*)"', html))
-    modules = (shown & set(record["import"])) - {"holdfast"}
+    modules = {each for each in shown if exists(each) and ismodule(pkgutil.resolve_name(each))}
     assert "holdfast.tracing" in modules
     for module in modules:
         names = {each for each in shown - modules if each.rpartition(".")[0] == module}
-        assert names == {f"{module}.{name}" for name in record["import"][module]}
+        assert names == find_names(f"::: {module}") - {module}
 
 
 async def test_no_page_of_the_http_reference_is_huge(site: Path, page: Page) -> None:

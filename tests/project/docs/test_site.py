@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import runpy
 import shutil
 import tomllib
 from pathlib import Path
@@ -44,11 +43,6 @@ def test_every_method_of_a_client_is_in_the_python_reference(client: type) -> No
     public = (name for name in dir(client) if not name.startswith("_"))
     methods = {f"holdfast.{client.__name__}.{name}" for name in public}
     assert methods - set(list_documented_names()) == set()
-
-
-def test_every_public_module_is_in_the_python_reference() -> None:
-    public = set(runpy.run_path(str(ROOT / "tools" / "public_surface.py"))["MODULES"])
-    assert public - set(list_documented_names()) == {"holdfast", "holdfast.client"}
 
 
 def test_no_name_is_twice_in_the_python_reference() -> None:

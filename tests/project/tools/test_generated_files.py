@@ -12,7 +12,7 @@ PATTERN = re.compile(r"^(\S+) linguist-generated$", re.MULTILINE)
 
 
 def list_written_files():
-    """Return the files that `make generate` writes as a whole, with the records of all versions."""
+    """Return the files that `make generate` writes as a whole."""
     makefile = (ROOT / "Makefile").read_text()
     recipe = makefile.partition("\ngenerate:")[2].partition("\n\n")[0]
     saved = re.findall(r"\$\(call write,\S+,(\S+)\)", recipe)
@@ -20,7 +20,6 @@ def list_written_files():
     return {
         *(ROOT / name for name in saved + copied),
         *(each.path for each in pictures.list_pictures()),
-        *ROOT.glob("tests/fixtures/surface/*"),
     }
 
 

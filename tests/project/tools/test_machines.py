@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import itertools
-import json
 import re
 from pathlib import Path
 
 import pytest
 from long_runs import CheckFailed
 from machines.__main__ import main
-from machines.commands import PAGES, Manual, Section
-from machines.software import NEW, OLD, OLD_COMMIT, ROOT
+from machines.commands import Manual, Section
+from machines.software import OLD
+from public_surface import read_surface
 
 PAGE = """\
 ## Steps
@@ -54,13 +54,10 @@ def test_manual_has_every_command_of_the_scenario_and_names_only_existing_subcom
         words = itertools.takewhile(re.compile(r"[a-z][a-z-]*").fullmatch, call.split())
         used.add(" ".join(words))
     assert {"holdfast config check", "holdfast doctor", "holdfast replace-node"} <= used
-    surface = json.loads((ROOT / f"tests/fixtures/surface/{NEW.version}.json").read_text())
-    assert used <= surface["command"].keys()
+    assert used <= read_surface(())["command"].keys()
 
 
-def test_scenario_starts_from_the_previous_release_of_the_upgrading_page() -> None:
-    rows = re.findall(r"\| (\S+) \| `(\w+)` \| (\d+) \|", (PAGES / "upgrading.md").read_text())
-    assert rows[-1] == (OLD.version, OLD_COMMIT, str(OLD.level))
+def test_upgrading_page_pins_the_level_of_the_previous_release() -> None:
     assert Manual().level_pin == f"format_level_max: {OLD.level}"
 
 
