@@ -26,14 +26,14 @@ def test_tree_has_everything_that_the_manual_of_the_latest_release_shows() -> No
 
 @pytest.mark.slow
 def test_removed_name_option_and_command_and_a_changed_call_are_breaks(monkeypatch) -> None:
-    monkeypatch.delattr(holdfast.Client, "is_locked")
+    monkeypatch.delattr(holdfast.Client, "lock")
     monkeypatch.setattr(holdfast.Client, "read_lock", lambda _self, key, *, node: (key, node))
     monkeypatch.setattr(holdfast.Client, "added", lambda _self: None, raising=False)
     monkeypatch.setattr(command, "params", [])
     monkeypatch.delitem(COMMANDS, b"GETDEL")
     breaks = find_breaks(ROOT / RECORD)
     assert {
-        "python: holdfast.Client.is_locked(): gone",
+        "python: holdfast.Client.lock(): gone",
         "python: holdfast.Client.read_lock(): node: is new, and required",
         "command: holdfast: --version: gone",
         "redis: GETDEL: gone",

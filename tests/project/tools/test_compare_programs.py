@@ -46,8 +46,9 @@ def test_comparison_lists_what_each_side_saw_in_both_kinds_of_test(tmp_path, cap
 
 
 @pytest.mark.slow
-def test_comparison_runs_on_the_previous_release(checkout, capfd):
-    assert compare_programs.main([str(checkout), "-k", TWO_CASES, "--workers", "0"]) == 0
+@pytest.mark.usefixtures("checkout")  # reports a clone that lacks the release
+def test_comparison_runs_on_the_previous_release_by_default(capfd):
+    assert compare_programs.main(["-k", TWO_CASES, "--workers", "0"]) == 0
     assert "0 differ, 0 fail alike, 2 pass on both sides" in capfd.readouterr().out
 
 
