@@ -17,7 +17,6 @@ import importlib.util
 import sys
 from typing import TYPE_CHECKING
 
-from holdfast import _moved
 from holdfast._version import __version__
 from holdfast.errors import (
     AlreadyDone,
@@ -228,7 +227,6 @@ _LAZY_NAMES = {
 """The public names that are imported at first use, by submodule."""
 _MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for name in names}
 
-_moved.install_alias_finder()
 # Now, because Python refuses this import once the main thread has ended (runtime/late_threads.py). If that is already the case,
 # only the libraries that need it fail. eventlet cannot patch the module's mutex later, so its thread pools would deadlock.
 if "eventlet" not in sys.modules and importlib.util.find_spec("eventlet") is None:

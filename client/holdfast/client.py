@@ -82,15 +82,7 @@ if TYPE_CHECKING:
     from holdfast.results.reconciliation import Reconciliation
     from holdfast.sessions.hold import AcquireRecord
 
-__all__ = [
-    "TIMEOUT_SECONDS",
-    "TTL_SECONDS",
-    "AsyncClient",
-    "Ports",
-    "Settings",
-    "connect",
-    "settings_of",
-]
+__all__ = ["AsyncClient", "connect"]
 
 
 def connect(

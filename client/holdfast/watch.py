@@ -40,8 +40,8 @@ SHORT_TRIES_MAX: Final = 4
 """The consecutive failures after which a try gets the full `TRY_SECONDS`, because the network may be slow."""
 
 
-class NoEvents(errors.Unsuitable, errors.Refused):
-    """The store has no event log. The error is also a `Refused`, for compatibility with version 0.1.0."""
+class NoEvents(errors.Unsuitable):
+    """The store has no event log."""
 
 
 class EventSource:
@@ -65,8 +65,7 @@ class EventSource:
         """
         if not isinstance(transport, EventTransport):
             raise NoEvents(
-                "this store keeps no events; use a cluster or memory:// (require='calls=all' checks this when connecting)",
-                code="not_found",
+                "this store keeps no events; use a cluster or memory:// (require='calls=all' checks this when connecting)"
             )
         self.transport: EventTransport = transport
         self.endpoints = endpoints

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast import _moved
 from holdfast.options import LockKeywords, LockOptions
 
 CLIENTS = (holdfast.AsyncClient, holdfast.Client)
@@ -82,11 +81,3 @@ def test_none_as_address_and_plain_with_on_async_client_each_raise_type_error() 
             connect(None)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="write `async with`"), holdfast.connect("memory://"):
         pass
-
-
-@pytest.mark.parametrize("path", sorted(_moved.MOVED))
-def test_old_import_path_aliases_current_module(path: str) -> None:
-    """An old import path must give the same module object, so that `except` and `isinstance` work with either path."""
-    namespace: dict[str, Any] = {}
-    exec(f"import {path} as old, {_moved.MOVED[path]} as new", namespace)  # noqa: S102 - two names of ours
-    assert namespace["old"] is namespace["new"]

@@ -115,15 +115,6 @@ def errors() -> list[Exception]:
     return found
 
 
-@pytest.mark.parametrize(
-    ("module", "name"),
-    [("transactions", "TransactionOption"), ("transaction_locks", "TransactionFunction")],
-)
-def test_class_in_a_handler_that_release_0_7_has_pickled_is_found(module: str, name: str) -> None:
-    reference = f"choldfast.once.{module}\n{name}\n.".encode()
-    assert pickle.loads(reference).__name__ == name  # noqa: S301 - our own bytes
-
-
 def test_exceptions_survive_pickling() -> None:
     """Every Holdfast exception must survive pickling, so that a worker in a process pool can raise it.
 

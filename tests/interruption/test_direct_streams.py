@@ -16,9 +16,9 @@ import holdfast
 from holdfast.blocking import direct_stream, thread_streams
 from holdfast.blocking.direct_stream import DirectStream
 from holdfast.blocking.loop_thread import LoopThread
-from holdfast.client import Ports, Settings
 from holdfast.locking.acquire_loop import AcquireLoop
 from holdfast.options import DEFAULTS
+from holdfast.settings import Ports, Settings
 from holdfast.table.operations import CloseSession
 from interruption.blocking_sweeps import nodes_on_a_thread
 from interruption.driver_steps import at_every_step

@@ -4,5 +4,3 @@ Each framework is imported only by its own module and has its own extra. `leadin
 that works in any asyncio program. `mutex` adapts a lock to libraries that expect a `threading.Lock`. The watchers of
 transactions are in `transactions/`.
 """
-
-from holdfast.settings import process_owner as process_owner

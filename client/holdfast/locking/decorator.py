@@ -7,7 +7,6 @@ import functools
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeAlias, TypeVar
 
 from holdfast.errors import InDoubt, NotAcquired
-from holdfast.grant import current_grant as current_grant
 from holdfast.grant import running_grant
 from holdfast.keys.key_templates import KeyTemplates
 from holdfast.locking.flows import Acquire

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from holdfast.blocking import Client
 from holdfast.blocking.callbacks import wrap_threaded_callback
-from holdfast.client import TIMEOUT_SECONDS, TTL_SECONDS, AsyncClient, Ports, settings_of
+from holdfast.client import AsyncClient
 from holdfast.connection.gate import hand_overs
 from holdfast.options import build_hooks
 from holdfast.runtime.durations import Duration, to_seconds
+from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, settings_of
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.testing.clock import START_SECONDS, ClientClock, VirtualClock, VirtualTime

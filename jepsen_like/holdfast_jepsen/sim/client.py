@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from holdfast.client import AsyncClient, Ports, Settings
+from holdfast.client import AsyncClient
 from holdfast.connection.error_responses import response_from_http
 from holdfast.connection.http import HttpTransport
 from holdfast.connection.stream import stream_frames
@@ -23,6 +23,7 @@ from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.locking.core import create_transport
 from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
+from holdfast.settings import Ports, Settings
 from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
 from holdfast_jepsen.sim.net.addresses import PROXY, host_of, url_of
 from holdfast_jepsen.sim.net.gateway import CONNECTION_REFUSED

@@ -33,9 +33,9 @@ from unittest.mock import patch
 import holdfast
 from holdfast.blocking import direct_stream, loop_thread, thread_streams
 from holdfast.blocking.lock import BlockingLock
-from holdfast.client import Ports, Settings
 from holdfast.options import build_hooks
 from holdfast.sessions import holds
+from holdfast.settings import Ports, Settings
 from holdfast.table.operations import ForceRelease, Release
 from holdfast.transactions.keeping import watch_session
 from holdfast_jepsen.threads.network import ENDPOINTS, LoopTransport, Network

@@ -15,11 +15,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from holdfast.client import AsyncClient, Ports, Settings
+from holdfast.client import AsyncClient
 from holdfast.connection.failures import BUSY_CODES
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, LockLost, UnknownOutcome, Unreachable
 from holdfast.sessions.lease import safe_lease_deadline
+from holdfast.settings import Ports, Settings
 from holdfast.table.operations import DEFAULT_TERMS, Terms
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.wire import MS_PER_SECOND

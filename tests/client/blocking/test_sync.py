@@ -17,11 +17,11 @@ import pytest
 import holdfast
 from holdfast import blocking
 from holdfast.blocking import driver, loop_thread
-from holdfast.client import Ports
 from holdfast.locking.acquire_loop import Takeover
 from holdfast.options import DEFAULTS
 from holdfast.sessions.hold import MANUAL
 from holdfast.sessions.holds import HoldRegistry
+from holdfast.settings import Ports
 from kit.waiting import block_until
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import holdfast
-from holdfast.client import AsyncClient, Ports, Settings
+from holdfast.client import AsyncClient
 from holdfast.connection.stream import stream_frames
 from holdfast.connection.stream.pending_call import PendingCall
 from holdfast.connection.transport import NoResponse, NotSent, Response
@@ -19,6 +19,7 @@ from holdfast.options import DEFAULTS, AttemptOptions, LockOptions
 from holdfast.protocol import bodies, stream_entries
 from holdfast.protocol.requests import Request, request_fields
 from holdfast.protocol.stream_wire import ACQUIRE, CLOSE, COMPLETE, OPEN, REFUSED, RELEASE
+from holdfast.settings import Ports, Settings
 
 GRANT_FIELDS = [
     *(name for name in holdfast.Grant.__slots__ if name[0] != "_"),

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-import holdfast
+from holdfast.settings import TTL_SECONDS
 from holdfast_jepsen.live import lock_holders
 from holdfast_jepsen.live.disks import slow_disk
 from holdfast_jepsen.live.nemesis import outages
@@ -36,7 +36,7 @@ def test_fault_plan_has_each_outage_kind_once_and_each_outlasts_the_default_leas
         1, seconds=60.0, kinds=live_schedule.parse_kinds(["outages", "kill"])
     )
     assert sorted(fault.kind for fault in faults) == sorted(live_schedule.OUTAGES)
-    assert all(fault.duration > holdfast.client.TTL_SECONDS * SECOND for fault in faults)
+    assert all(fault.duration > TTL_SECONDS * SECOND for fault in faults)
 
 
 async def test_hung_disk_fault_blocks_fdatasync_until_the_fault_is_lifted(tmp_path: Path) -> None:
