@@ -44,7 +44,11 @@ from holdfast_coordinator.raft.transport import frames
 from holdfast_coordinator.record_store.generation import StoreGeneration
 from holdfast_jepsen.doubles.entries import encode_entry
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("level", kept.LEVELS)]
+pytestmark = pytest.mark.slow
+
+CLUSTERS = [*((level, "") for level in kept.LEVELS), *kept.RELEASES]
+each_level = pytest.mark.parametrize("level", kept.LEVELS)
+each_cluster = pytest.mark.parametrize(("level", "release"), CLUSTERS)
 
 ENTRY_BYTES_MAX = 512 * 1024
 RESTORED_CLUSTER = """\
@@ -66,6 +70,7 @@ def replayed(level: int) -> Machine:
     return machine
 
 
+@each_level
 def test_entries_of_every_version_replay_to_recorded_state(level: int) -> None:
     """Replaying the Raft log of any older version must give exactly the state that the older version reached.
 
@@ -78,6 +83,7 @@ def test_entries_of_every_version_replay_to_recorded_state(level: int) -> None:
     assert machine.state_hash().hex() == told["state_hash"]
 
 
+@each_level
 def test_snapshot_of_every_version_round_trips_byte_for_byte(level: int) -> None:
     """A snapshot in an older data format must be written back byte for byte, so that older nodes can still load it."""
     data = (kept.folder(level) / "snapshot.bin").read_bytes()
@@ -88,6 +94,7 @@ def test_snapshot_of_every_version_round_trips_byte_for_byte(level: int) -> None
     assert replayed(level).snapshot() == data
 
 
+@each_level
 def test_peer_frames_of_every_version_are_decoded(level: int) -> None:
     told = {
         name: bytes.fromhex(text) for name, text in kept.read_json(level, "frames.json").items()
@@ -140,9 +147,9 @@ def opened_snapshot(directory: Path) -> Iterator[tuple[int, Machine]]:
         yield snapshots.parse_snapshot_index(newest.name), machine
 
 
-def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) -> None:
+def check_kept_state(machine: Machine, level: int, release: str, prefixes: tuple[str, ...]) -> None:
     """Assert that a lock table has the locks and records saved in the fixture. `prefixes` select the records of level 7."""
-    told = kept.read_json(level, "cluster.json")
+    told = kept.read_json(level, "cluster.json", release)
     check_invariants(machine)
     held = {key: machine.lock(key).holders[0].token for key in told["held"]}
     assert held == told["held"]
@@ -176,11 +183,13 @@ def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) ->
         assert machine.state.history.has_unresolved_unclean_end(f"{prefix}/unclean")
 
 
+@each_cluster
+@pytest.mark.sampled("node")
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
 def test_data_directory_of_each_format_level_is_readable_offline(
-    level: int, node: str, tmp_path: Path
+    level: int, release: str, node: str, tmp_path: Path
 ) -> None:
-    kept.unpack_directories(level, tmp_path)
+    kept.unpack_directories(level, tmp_path, release)
     directory = tmp_path / "data" / node
     found = verification.read_verified_journal(directory)
     assert (found.cluster, found.node, found.torn_bytes) == ("kept", node, 0)
@@ -189,15 +198,16 @@ def test_data_directory_of_each_format_level_is_readable_offline(
             if at > index and command[:1] == messages.ENTRY_APPLICATION:
                 machine.apply(decode_entry(command[1:]))
         assert machine.level == level
-        check_kept_state(machine, level, ("stored", "journal"))
+        check_kept_state(machine, level, release, ("stored", "journal"))
         machine.apply(Entry(0, 0, level=HIGHEST_LEVEL))
-        check_kept_state(machine, level, ("stored", "journal"))
+        check_kept_state(machine, level, release, ("stored", "journal"))
 
 
+@each_cluster
 def test_restore_from_a_data_directory_includes_entries_after_its_snapshot(
-    level: int, tmp_path: Path
+    level: int, release: str, tmp_path: Path
 ) -> None:
-    kept.unpack_directories(level, tmp_path)
+    kept.unpack_directories(level, tmp_path, release)
     source, path = tmp_path / "data" / "n2", tmp_path / "cluster.yml"
     path.write_text(RESTORED_CLUSTER)
     arguments = ["restore", str(source), "--holds", "keep", "--config", str(path)]
@@ -206,15 +216,22 @@ def test_restore_from_a_data_directory_includes_entries_after_its_snapshot(
     with opened_snapshot(tmp_path / "restored" / "n1") as (index, machine):
         assert index == verification.read_verified_journal(source).last_index
         assert (machine.level, incarnation_of(machine)) == (level, 1)
-        check_kept_state(machine, level, ("stored", "journal"))
+        check_kept_state(machine, level, release, ("stored", "journal"))
 
 
-def test_backup_of_every_version_is_restored_completely(level: int, tmp_path: Path) -> None:
-    if level >= STORED_RECORDS_LEVEL:
+@each_cluster
+def test_backup_of_every_version_is_restored_completely(
+    level: int, release: str, tmp_path: Path
+) -> None:
+    """Below format level 7, a snapshot file is a backup too. It is the only kind that a node of level 1 could make."""
+    has_download = level >= STORED_RECORDS_LEVEL or (release != "" and level > 1)
+    if has_download:
         backup = tmp_path / "backup"
-        backup.write_bytes(gzip.decompress((kept.folder(level) / "backup.gz").read_bytes()))
+        backup.write_bytes(
+            gzip.decompress((kept.folder(level, release) / "backup.gz").read_bytes())
+        )
     else:
-        kept.unpack_directories(level, tmp_path)
+        kept.unpack_directories(level, tmp_path, release)
         backup = max((tmp_path / "data" / "n1").glob("snapshot-*[0-9]"))
     path = tmp_path / "cluster.yml"
     path.write_text(RESTORED_CLUSTER)
@@ -224,12 +241,13 @@ def test_backup_of_every_version_is_restored_completely(level: int, tmp_path: Pa
         assert (machine.level, incarnation_of(machine)) == (level, 1)
         for name in ("holds", "sessions", "done", "in_doubt", "checkpoints"):
             assert getattr(machine.counts(), name) == before[name]
-        if level >= STORED_RECORDS_LEVEL:
-            check_kept_state(machine, level, ("stored",))
+        if has_download:
+            check_kept_state(machine, level, release, ("stored",))
         machine.apply(Entry(0, 0, level=HIGHEST_LEVEL))
         assert machine.state.periods[""].cause == "restore"
 
 
+@each_level
 def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
     level: int, tmp_path: Path
 ) -> None:
@@ -254,10 +272,9 @@ def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
             assert lock == before.lock(key)
 
 
-def test_every_readable_format_level_has_fixtures(level: int) -> None:
+def test_every_readable_format_level_has_fixtures() -> None:
     """Every data format version that Holdfast can read must have sample files for the upgrade tests.
 
     After adding a format version, create its files with tools/format_fixtures.py.
     """
     assert list(range(LOWEST_LEVEL, HIGHEST_LEVEL + 1)) == kept.LEVELS
-    assert LOWEST_LEVEL <= level <= HIGHEST_LEVEL
