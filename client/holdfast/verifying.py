@@ -24,6 +24,7 @@ from typing import Any, Final
 import msgpack
 
 from holdfast.errors import HoldfastError
+from holdfast.text.small_files import UnreadableFile, require_utf8
 
 FORMAT: Final = 1
 FORMAT_WITH_RESTORES: Final = 2
@@ -266,7 +267,11 @@ class _ExportReader:
                 "the file was cut off" if self._number > 1 else "the file is empty"
             )
         try:
+            if isinstance(line, str):
+                require_utf8(line, self._number)
             found = json.loads(line, object_pairs_hook=_reject_duplicate_fields)
+        except UnreadableFile as error:
+            raise self.tampered_error(f"the file {error}") from None
         except _DuplicateField as error:
             raise self.tampered_error(f"the field {error.args[0]!r} appears twice") from None
         except (ValueError, RecursionError) as error:

@@ -14,7 +14,6 @@ from holdfast.cli.app import command
 from holdfast.protocol.history.export import export_event_log
 from holdfast.table.event_log import GENESIS_HASH, EventLog, EventRecord
 from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS
-from holdfast.text.small_files import open_text_file
 from holdfast.verifying import HASHED_FIELDS, Tampered, verify
 
 BLOCKS = 2
@@ -77,26 +76,37 @@ def test_changed_dropped_or_duplicated_line_fails_verification(lines: list[bytes
     "saved",
     [
         lambda text: text.encode("utf-8-sig"),
-        lambda text: text.encode("utf-16"),
         lambda text: text.replace("\n", "\r\n").encode(),
         lambda text: text.replace("\n", "\r").encode(),
         lambda text: f"{text}\n \n".encode(),
     ],
-    ids=["marked", "UTF-16", "CRLF", "CR", "blank lines"],
+    ids=["marked", "CRLF", "CR", "blank lines"],
 )
 def test_export_resaved_by_editor_still_verifies(
     lines: list[bytes], tmp_path: Path, saved: Callable[[str], bytes]
 ) -> None:
-    """An exported lock history must still pass its tamper check after an editor changes its encoding or line endings.
+    """An exported lock history must still pass its tamper check after an editor adds a byte-order mark or changes its line endings.
 
     The hashes in the export cover the content of its records, not the bytes of the file.
     """
     path = tmp_path / "trail.jsonl"
     path.write_bytes(saved(b"".join(lines).decode()))
-    with open_text_file(path) as read:
+    with path.open(encoding="utf-8") as read:
         assert verify(read) == verify(lines)
     told = CliRunner().invoke(command, ["history", "verify", str(path)])
     assert (told.exit_code, "is intact" in told.stdout) == (0, True)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_export_in_utf16_is_refused_with_the_remedy(
+    lines: list[bytes], tmp_path: Path, encoding: str
+) -> None:
+    path = tmp_path / "trail.jsonl"
+    path.write_bytes(b"".join(lines).decode().encode(encoding))
+    told = CliRunner().invoke(command, ["history", "verify", str(path)])
+    assert told.exit_code == 1
+    assert str(path) in told.stderr
+    assert "save it as UTF-8" in told.stderr
 
 
 def test_duplicate_json_field_fails_verification(lines: list[bytes]) -> None:

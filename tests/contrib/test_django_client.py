@@ -266,6 +266,15 @@ def test_option_file_that_pymysql_cannot_parse_is_read_like_mysql_does(tmp_path,
     assert (url.query.get("unix_socket"), "read_default_file" in url.query) == (socket, False)
 
 
+def test_option_file_is_read_as_utf8_or_refused(tmp_path):
+    text = "[client]\nuser = zoë\ndatabase = shop\n"
+    (marked := tmp_path / "marked.cnf").write_text(text, encoding="utf-8-sig")
+    assert make_url(address_of("mysql", OPTIONS={"read_default_file": marked})).username == "zoë"
+    (wide := tmp_path / "wide.cnf").write_text(text, encoding="utf-16")
+    with pytest.raises(ValueError, match=r"wide\.cnf' is not UTF-8 text.*save it as UTF-8"):
+        address_of("mysql", OPTIONS={"read_default_file": wide})
+
+
 @pytest.mark.parametrize(
     ("line", "checks_name"),
     [

@@ -94,9 +94,8 @@ def test_csv_rows_are_parsed_by_header_names(tmp_path: Path) -> None:
     [
         TABLE.encode(),
         TABLE.encode("utf-8-sig"),
-        TABLE.encode("utf-16"),
         TABLE.replace(",", ";").encode(),
-        TABLE.replace(",", "\t").encode("utf-16"),
+        TABLE.replace(",", "\t").encode(),
         TABLE.replace("\n", "\r\n").encode(),
         TABLE.replace("\n", "\r").encode(),
         f"sep=,\n{TABLE}".encode(),
@@ -106,19 +105,17 @@ def test_csv_rows_are_parsed_by_header_names(tmp_path: Path) -> None:
         TABLE.replace("p1", '"=""p1"""').encode(),
         TABLE.replace("Zoë", "Zoe\u0308").replace("Ben", "Ben\u00a0").encode(),
         json.dumps([message_of(each) for each in IN_TABLE]).encode(),
-        json.dumps([message_of(each) for each in IN_TABLE], indent=2).encode("utf-16"),
+        json.dumps([message_of(each) for each in IN_TABLE], indent=2).encode(),
         "\n".join(json.dumps(message_of(each), indent=2) for each in IN_TABLE).encode(),
         "\n".join(json.dumps(message_of(each)) for each in IN_TABLE).encode("utf-8-sig"),
     ],
     ids=[
-        "as it is", "marked", "UTF-16", "semicolons", "Excel's Unicode text", "CRLF", "CR", "sep=,", "sep=;", "title", "columns",
+        "as it is", "marked", "semicolons", "tabs", "CRLF", "CR", "sep=,", "sep=;", "title", "columns",
         "text as a formula", "spelled otherwise", "JSON array", "pretty JSON array", "pretty JSON objects", "marked JSON Lines",
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("name", ["m.csv", "m.txt", "m.jsonl"])
-def test_file_format_and_encoding_are_detected_from_content(
-    tmp_path: Path, data: bytes, name: str
-) -> None:
+def test_file_format_is_detected_from_content(tmp_path: Path, data: bytes, name: str) -> None:
     path = tmp_path / name
     path.write_bytes(data)
     intake = read_messages(path)
@@ -136,16 +133,6 @@ def test_csv_header_is_found_below_a_title_with_an_unclosed_quotation_mark(
     intake = read_messages(path)
     assert tuple(intake.messages) == IN_TABLE
     assert [bad.line for bad in intake.malformed] == [title.count("\n") + 5]
-
-
-def test_unused_csv_columns_may_use_any_encoding(tmp_path: Path) -> None:
-    """The demo must accept a CSV file of payments that has non-UTF-8 text in columns that the demo does not use.
-
-    Spreadsheet programs on Windows save CSV files in the local code page.
-    """
-    path = tmp_path / "m.csv"
-    path.write_bytes(f"{HEADER},Größe\np2,Ben,collect,500,EUR,groß\n".encode("cp1252"))
-    assert tuple(read_messages(path).messages) == IN_TABLE[1:]
 
 
 def test_a_line_break_inside_quotes_belongs_to_its_cell(tmp_path: Path) -> None:
@@ -221,7 +208,7 @@ def rows(*lines: str) -> bytes:
         ),
         (
             f"{HEADER},amount\np1,a,collect,5,EUR,6\n".encode(),
-            "line 1: the column amount appears twice",
+            "line 1: the header has two columns named 'amount'",
         ),
         (f"p1,a,collect,5,EUR\n{HEADER}\n".encode(), "line 2: the header is below data"),
         (
@@ -230,13 +217,13 @@ def rows(*lines: str) -> bytes:
         ),
         (
             rows("p1,Zoë,collect,5,EUR").decode().encode("cp1252"),
-            "line 2: customer is not UTF-8 text; save",
+            r"m.csv: is not UTF-8 text \(line 2 has the byte 0xEB\); save it as UTF-8",
         ),
         (
             rows("p1,a,collect,5,EUR").decode().encode("utf-16-le"),
-            "is UTF-16 without a byte-order mark",
+            "line 1 has the byte 0x00",
         ),
-        (b"PK\x03\x04...", "is an Excel workbook or another packed file; save it as CSV"),
+        (b"PK\x03\x04\x14\0", 'in Excel: "CSV UTF-8"'),
         (b'[{"payment_id":"p1"},\n', "line 2: the array ends without its ]"),
         (b'[{"payment_id":"p1"},\n{"payment_id"]', "line 2: invalid JSON"),
         (
@@ -299,7 +286,6 @@ def test_a_csv_file_without_its_header_is_refused(tmp_path: Path) -> None:
         (b"{", "not a JSON object"),
         (b"[1]", "not a JSON object"),
         (b"[" * 5000, "not a JSON object"),
-        (b"\xff\xfe", "not UTF-8"),
         (b'"' + b"x" * 9000 + b'"', "longer than 8192 characters"),
         ({key: GOOD[key] for key in GOOD if key != "amount"}, "amount: missing"),
         (GOOD | {"amount": "5"}, "amount: an integer"),

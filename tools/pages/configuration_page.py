@@ -108,7 +108,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "secret_file": SettingDoc(
         "file",
         f"{_SECRET_LENGTH}; relative to this file",
-        "File with the secret. Whitespace around the secret is ignored.",
+        "File with the secret, as UTF-8 text or binary. Whitespace around a text is ignored.",
     ),
     "secondary_secret": SettingDoc(
         "text", _SECRET_LENGTH, "A second valid secret, for a [rotation](../operations/security.md#rotate-the-cluster-secret)."

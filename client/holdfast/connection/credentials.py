@@ -17,7 +17,6 @@ from holdfast.text import pem_files, small_files, spelling
 from holdfast.text.file_reloader import FileReloader
 from holdfast.text.pem_files import PemError, describe_ssl_error
 from holdfast.text.small_files import choose_value_or_file, read_env_variable
-from holdfast.text.text_encoding import NotText
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -200,10 +199,8 @@ def parse_bearer_token(data: bytes) -> str:
     The `ValueError` for an invalid token never contains the token.
     """
     try:
-        return _validate_token(
-            small_files.strip_bom_and_whitespace(data).decode("utf-8", "surrogateescape")
-        )
-    except NotText as error:
+        return _validate_token(small_files.decode_text(data))
+    except small_files.UnreadableFile as error:
         raise ValueError(f"the bearer token {error}") from None
 
 

@@ -11,6 +11,8 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.text.small_files import UnreadableFile, decode_text
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -38,10 +40,19 @@ def read_if_pymysql_cannot(file: str, group: str | None) -> dict[str, Any] | Non
 def _read_version(path: Path, _modified_ns: int, group: str | None) -> dict[str, Any] | None:
     try:
         configparser.RawConfigParser(allow_no_value=True).read(path)
-    except configparser.Error:
+    except (configparser.Error, UnicodeDecodeError):
+        _require_text(path)
         groups = {"client", (group or "client").lower()}
         return dict(_iterate_options(path, groups, depth=0))
     return None
+
+
+def _require_text(path: Path) -> None:
+    """Raise `ValueError` unless the file is UTF-8. The files that it includes may be the server's, and are not checked."""
+    try:
+        decode_text(path.read_bytes())
+    except UnreadableFile as error:
+        raise ValueError(f"the option file {str(path)!r} {error}") from None
 
 
 def _iterate_options(path: Path, groups: set[str], depth: int) -> Iterator[tuple[str, str]]:
@@ -49,7 +60,7 @@ def _iterate_options(path: Path, groups: set[str], depth: int) -> Iterator[tuple
     if depth > INCLUDE_DEPTH_MAX:
         return
     try:
-        lines = path.read_text(errors="replace").splitlines()
+        lines = path.read_text("utf-8-sig", errors="replace").splitlines()
     except (FileNotFoundError, PermissionError):  # MySQL skips them too, such as the server's own
         return
     is_wanted = False

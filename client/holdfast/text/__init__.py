@@ -1,1 +1,1 @@
-"""Tolerant reading of hand-written files, environment variables and text, for client and server."""
+"""Reading of hand-written files, environment variables and text, for client and server."""

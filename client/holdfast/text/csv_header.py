@@ -8,8 +8,10 @@ import itertools
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from holdfast.text.small_files import UnreadableFile
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
 HEADER_ROW_MAX: Final = 50
 """The last row in which the header is looked for, below titles and empty rows."""
@@ -51,6 +53,14 @@ def find_header(text: str, required: Collection[str], normalize: Callable[[str],
                 return closest
             above.append(cells)
     return closest
+
+
+def locate_columns(titles: Sequence[str], names: Collection[str]) -> dict[str, int]:
+    """Return the index of each of `names` that is among the `titles`, or raise `UnreadableFile` if one appears twice."""
+    for name in names:
+        if titles.count(name) > 1:
+            raise UnreadableFile(f"has two columns named {name!r}; rename or delete one")
+    return {name: titles.index(name) for name in names if name in titles}
 
 
 def _split_rows(text: str, separator: str) -> Iterator[tuple[int, list[str]]]:

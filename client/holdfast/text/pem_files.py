@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from holdfast.text import small_files, text_encoding
+from holdfast.text import small_files
 
 PEM_BYTES_MAX: Final = 1 << 20
 """The maximum size of a PEM file. A real certificate chain takes only a few kilobytes."""
@@ -22,8 +22,6 @@ CHAIN_MAX: Final = 16
 _BLOCK: Final = re.compile(
     rb"-----BEGIN (?P<kind>[A-Z0-9 ]+)-----.*?-----END (?P=kind)-----", re.DOTALL
 )
-_DER_PREFIXES: Final = (b"\x30\x80", b"\x30\x81", b"\x30\x82", b"\x30\x83")
-"""The leading bytes that identify a binary DER file."""
 
 
 class PemError(ValueError):
@@ -39,31 +37,32 @@ def read_pem_blocks(path: Path, *, whole: bool = False) -> str:
     """Read the PEM blocks of a file without the surrounding text, or raise `PemError`. `whole` refuses a partial last block."""
     try:
         data = small_files.read_file_with_limit(path, PEM_BYTES_MAX)
-    except text_encoding.NotText:
+    except small_files.UnreadableFile:
         raise PemError(path, "is not a PEM file: it is too long") from None
     except (OSError, ValueError) as error:
         raise PemError(path, f"cannot be read: {describe_ssl_error(error)}") from None
-    if text_encoding.encoding_from_bom(data) == "utf-16" or text_encoding.looks_like_utf16(data):
-        raise PemError(
-            path, "is not a PEM file: it is UTF-16; save it as UTF-8 without a byte-order mark"
-        )
-    if data.startswith(_DER_PREFIXES):
-        detail = (
-            "is not a PEM file: it is binary (DER or PKCS #12); convert it with "
-            "openssl x509 -inform DER, openssl pkey -inform DER, or openssl pkcs12"
-        )
-        raise PemError(path, detail)
     found = [match[0] for match in _BLOCK.finditer(data)]
     if not found:
-        cut = b"-----BEGIN " in data
-        detail = "is cut off: it holds no certificate in PEM form, and no key"
-        raise PemError(path, detail if cut else "is not a PEM file")
+        raise PemError(path, _describe_missing_blocks(data))
     if whole and b"-----BEGIN " in data.rpartition(found[-1])[2]:
         raise PemError(path, "is cut off: its last block has no end")
     try:
         return b"\n".join(found).decode("ascii") + "\n"
     except UnicodeDecodeError:
         raise PemError(path, "is not a PEM file: a block has non-ASCII characters") from None
+
+
+def _describe_missing_blocks(data: bytes) -> str:
+    if b"-----BEGIN " in data:
+        return "is cut off: it holds no certificate in PEM form, and no key"
+    try:
+        small_files.decode_text(data)
+    except small_files.UnreadableFile as error:
+        return (
+            f"is not a PEM file: it {error}. Convert DER or PKCS #12 with "
+            "openssl x509 -inform DER, openssl pkey -inform DER, or openssl pkcs12"
+        )
+    return "is not a PEM file: it has no line that starts with -----BEGIN"
 
 
 def load_cert_and_key(context: ssl.SSLContext, certificate: Path, key: Path) -> None:

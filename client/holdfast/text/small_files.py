@@ -1,58 +1,85 @@
-"""Reading of settings and secrets from small text files and environment variables.
+"""Reading of text, settings and secrets from files and environment variables.
 
-Leading and trailing whitespace and byte-order marks are not part of a value. An empty variable counts as unset if its `_FILE`
+Text is UTF-8, with or without a byte-order mark, and anything else is refused. An empty variable counts as unset if its `_FILE`
 variant is set. Errors never include a value.
 """
 
 from __future__ import annotations
 
-import io
 import re
-from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
-from holdfast.text import spelling, text_encoding
+from holdfast.text import spelling
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Mapping
 
 _VARIABLE: Final = re.compile(r"\$(?:[A-Z_]+|\{[A-Za-z_]+\})")
 
+_NOT_TEXT: Final = re.compile("[\0\udc80-\udcff]")
+"""Matches a byte that `surrogateescape` could not decode, or a zero byte, with which UTF-16 would pass for valid UTF-8."""
 
-@contextmanager
-def open_text_file(path: Path) -> Iterator[io.TextIOWrapper]:
-    """Open a text file in the encoding of its byte-order mark, or UTF-8, with universal newlines.
+_SECRET_HEAD_BYTES: Final = 64
+"""The leading bytes of a secret in which every second byte must be zero for it to count as UTF-16."""
 
-    Undecodable bytes become surrogates. Opening may raise `NotText` or `OSError`.
+
+class UnreadableFile(ValueError):
+    """The contents of a file are unusable. The message gives the cause and remedy, as a phrase to follow the file name."""
+
+
+def decode_text(data: bytes) -> str:
+    """Decode the contents of a text file without its byte-order mark, or raise `UnreadableFile`."""
+    text = data.decode("utf-8-sig", "surrogateescape")
+    require_utf8(text)
+    return text
+
+
+def require_utf8(text: str, first_line: int = 1) -> None:
+    """Raise `UnreadableFile` unless `text`, a part of a file that was decoded with `surrogateescape`, was UTF-8 text."""
+    if found := _NOT_TEXT.search(text):
+        line = first_line + text.count("\n", 0, found.start())
+        byte = found[0].encode("utf-8", "surrogateescape").hex().upper()
+        raise UnreadableFile(
+            f"is not UTF-8 text (line {line} has the byte 0x{byte}); save it as UTF-8"
+        )
+
+
+def parse_secret(data: bytes) -> bytes:
+    """Return the value of a cluster secret, which may be text or binary.
+
+    One line of text loses its byte-order mark and surrounding whitespace. Anything else loses only trailing line ends.
+
+    Raises:
+        UnreadableFile: The secret is text in UTF-16 or UTF-32, whose bytes would be another secret than the text that it shows.
     """
-    with path.open("rb") as file:
-        encoding = text_encoding.detect_encoding(file.read(text_encoding.HEAD_BYTES))
-    with path.open(encoding=encoding, errors="surrogateescape") as lines:
-        yield lines
+    if _is_wide_text(data):
+        raise UnreadableFile(
+            "is UTF-16 or UTF-32; save it as UTF-8, for example with: iconv -f UTF-16 -t UTF-8"
+        )
+    text = spelling.strip_invisible(data.decode("utf-8-sig", "surrogateescape"))
+    return text.encode() if text.isprintable() else data.rstrip(b"\r\n")
 
 
-def strip_bom_and_whitespace(data: bytes) -> bytes:
-    """Strip the byte-order mark and surrounding whitespace from a secret.
-
-    A binary secret loses only trailing newlines. UTF-16 without a byte-order mark raises `NotText`.
-    """
-    try:
-        text = spelling.strip_invisible(text_encoding.decode_text(data))
-    except text_encoding.NotText:
-        if text_encoding.looks_like_utf16(data):
-            raise
-    else:
-        if text.isprintable():
-            return text.encode()
-    return data.rstrip(b"\r\n")
+def _is_wide_text(data: bytes) -> bool:
+    """Return whether a secret is UTF-16 or UTF-32. A byte-order mark alone is no evidence: random bytes may begin with one."""
+    head = data[:_SECRET_HEAD_BYTES]
+    if len(head) >= 4 and any(head[::2]) != any(head[1::2]):
+        return True
+    for codec in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
+        if data.startswith("\ufeff".encode(codec)):
+            try:
+                return spelling.strip_invisible(data.decode(codec)).isprintable()
+            except UnicodeDecodeError:
+                return False
+    return False
 
 
 def read_file_with_limit(path: Path, bytes_max: int) -> bytes:
     """Read a whole file of at most `bytes_max` bytes.
 
     Raises:
-        NotText: The file is larger.
+        UnreadableFile: The file is larger.
         OSError: The file cannot be read.
         ValueError: The path is invalid.
     """
@@ -61,12 +88,10 @@ def read_file_with_limit(path: Path, bytes_max: int) -> bytes:
 
 
 def read_stream_with_limit(stream: IO[bytes], bytes_max: int) -> bytes:
-    """Read a stream to its end, or raise `NotText` as soon as it has given more than `bytes_max` bytes."""
+    """Read a stream to its end, or raise `UnreadableFile` as soon as it has given more than `bytes_max` bytes."""
     data = stream.read(bytes_max + 1)
     if len(data) > bytes_max:
-        raise text_encoding.NotText(
-            f"has more than {bytes_max} bytes; check that this is the right file"
-        )
+        raise UnreadableFile(f"has more than {bytes_max} bytes; check that this is the right file")
     return data
 
 

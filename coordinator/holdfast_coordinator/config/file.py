@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 import yaml
 
-from holdfast.text import small_files, spelling, text_encoding
-from holdfast.text.text_encoding import NotText
+from holdfast.text import small_files, spelling
 from holdfast_coordinator.config import setting_paths, values, yaml_errors
 from holdfast_coordinator.config.types import ConfigError, did_you_mean
 
@@ -73,12 +72,12 @@ def read_config_text(path: Path) -> str:
         raise ConfigError(path, "", "there is no such file") from None
     except OSError as error:
         raise ConfigError(path, "", f"cannot be read: {error.strerror}") from error
-    except NotText:
+    except small_files.UnreadableFile:
         detail = f"is larger than {FILE_BYTES_MAX} bytes; this is not a configuration"
         raise ConfigError(path, "", detail) from None
     try:
-        return text_encoding.decode_text(data)
-    except NotText as error:
+        return small_files.decode_text(data)
+    except small_files.UnreadableFile as error:
         raise ConfigError(path, "", str(error)) from None
 
 

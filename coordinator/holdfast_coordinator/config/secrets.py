@@ -1,8 +1,7 @@
 """Loading of the cluster secrets from the environment, a secret file, or cluster.yml.
 
 The environment takes precedence. An empty variable never leaves the cluster without a secret. Whitespace and byte-order marks
-around the secret are stripped.
-No error message contains the secret.
+around a text secret are stripped. No error message contains the secret.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from holdfast.text import small_files
 from holdfast.text.placeholders import is_placeholder
-from holdfast.text.text_encoding import NotText
 from holdfast_coordinator.config.types import ConfigError, Secret
 
 if TYPE_CHECKING:
@@ -75,11 +73,11 @@ def load_secret(
     return LoadedSecret(None, f"$.{setting}")
 
 
-def _validate_secret(path: Path, where: str, raw: bytes) -> Secret:
+def _validate_secret(path: Path, where: str, raw: bytes, subject: str = "the secret") -> Secret:
     try:
-        value = small_files.strip_bom_and_whitespace(raw)
-    except NotText as error:
-        raise ConfigError(path, where, f"the secret {error}") from None
+        value = small_files.parse_secret(raw)
+    except small_files.UnreadableFile as error:
+        raise ConfigError(path, where, f"{subject} {error}") from None
     if len(value) < SECRET_BYTES_MIN:
         detail = (
             f"the secret has {len(value)} bytes; at least {SECRET_BYTES_MIN} random bytes are required "
@@ -105,15 +103,10 @@ def _read_secret_file(
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise ConfigError(path, where, f"{str(secret_path)!r} cannot be read: {reason}") from None
-    secret = _validate_secret(path, where, raw)
+    secret = _validate_secret(path, where, raw, repr(str(secret_path)))
     warnings = []
     if mode & stat.S_IROTH:
         warnings.append(
             f"{secret_path}: every user of this machine can read the secret (chmod 600)"
-        )
-    if secret.reveal() != raw.rstrip(b"\r\n"):
-        warnings.append(
-            f"{secret_path}: a byte-order mark or a space surrounds the secret. This version strips it but older "
-            "nodes do not; remove it before a rolling upgrade"
         )
     return LoadedSecret(secret, where, tuple(warnings))

@@ -288,11 +288,6 @@ def _parse_id(line: int, field: str, value: object, bytes_max: int) -> str:
         raise ValueError(f"{field}: text is needed")  # noqa: TRY004 - callers catch one error type
     if (damage := describe_spreadsheet_corruption(value)) is not None:
         raise _FileLikelyCorrupted(f"line {line}: {field} {value!r} {damage}")
-    if any("\udc80" <= character <= "\udcff" for character in value):
-        detail = (
-            f"line {line}: {field} is not UTF-8 text; save the file as UTF-8 (in Excel: CSV UTF-8)"
-        )
-        raise _FileLikelyCorrupted(detail)
     try:
         length = len(value.encode())
     except UnicodeEncodeError:

@@ -1,7 +1,7 @@
 """A reader of records from JSON Lines, a JSON array, or CSV with a header.
 
-The format is detected from the content: the byte-order mark, the first character, and the separator that yields all column
-names. An unrecognizable file raises `FileFormatError`. An invalid record is reported with its line, and reading continues.
+The format is detected from the content: the first character, and the separator that yields all column names. A file that is
+unrecognizable or not UTF-8 raises `FileFormatError`. An invalid record is reported with its line, and reading continues.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 import msgspec
 
-from holdfast.text import spelling, text_encoding
-from holdfast.text.csv_header import HEADER_ROW_MAX, CsvHeader, find_header
+from holdfast.text import spelling
+from holdfast.text.csv_header import HEADER_ROW_MAX, CsvHeader, find_header, locate_columns
+from holdfast.text.small_files import UnreadableFile, require_utf8
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -37,15 +38,6 @@ _CHUNK_CHARS: Final = 1024 * 1024
 _WORD_SEPARATORS: Final = re.compile(r"[\s_-]+")
 _VALUE_SEPARATORS: Final = re.compile(r"[\s,]*")
 _JSON_SUFFIXES: Final = (".json", ".jsonl", ".ndjson")
-
-_BINARY_FILE_SIGNATURES: Final = (
-    (b"PK\x03\x04", "is an Excel workbook or another packed file"),
-    (b"\xd0\xcf\x11\xe0", "is an old Excel workbook"),
-    (b"\x1f\x8b", "is compressed; unpack it first"),
-    (b"%PDF", "is a PDF"),
-    (b"SQLite format 3", "is a SQLite database"),
-)
-_SAVE_AS_CSV_HINT: Final = "save it as CSV (in Excel: CSV UTF-8)"
 
 _decode_json = msgspec.json.Decoder().decode
 
@@ -69,11 +61,8 @@ class RecordReader:
             raise FileFormatError(f"has more than {FILE_BYTES_MAX // 2**20} MiB; split it")
         self._columns = tuple(columns)
         self._optional = optional
-        head = file.read(_HEAD_BYTES)
-        file.seek(0)
-        self._text = io.TextIOWrapper(
-            file, encoding=_detect_encoding(head), errors="surrogateescape", newline=""
-        )
+        self._text = io.TextIOWrapper(file, "utf-8-sig", errors="surrogateescape", newline="")
+        self._line_ends = _check_text_and_count_line_ends(self._text)
         beginning = self._text.read(_HEAD_BYTES // 4)
         self._text.seek(0)
         self._header = find_header(beginning, self._columns, _normalize_column_name)
@@ -89,32 +78,19 @@ class RecordReader:
         return min(1.0, self._file.tell() / self._size)
 
     def has_more_lines_than(self, records: int) -> bool:
-        """Return whether the file clearly has more than `records` records, by counting newlines before `rows` is called.
+        """Return whether the file clearly has more than `records` records, judging by its lines.
 
         JSON whose records span several lines always gives False.
         """
-        if not self._is_by_line or self._size < records:
-            return False
-        self._file.seek(0)
-        lines = sum(
-            piece.count(b"\n") for piece in iter(lambda: self._file.read(_CHUNK_CHARS), b"")
-        )
-        self._file.seek(0)
-        return lines > records + HEADER_ROW_MAX
+        return self._is_by_line and self._line_ends > records + HEADER_ROW_MAX
 
     def rows(self) -> Iterator[tuple[int, Cells]]:
         """Yield every record with the number of its first line, or raise `FileFormatError`."""
-        try:
-            if not self.is_typed:
-                yield from self._read_csv_records(self._header)
-            elif self._is_by_line:
-                yield from self._read_json_lines_records()
-            else:
-                yield from self._read_multiline_json_records()
-        except UnicodeDecodeError:
-            raise FileFormatError(
-                f"is damaged: not all of it is text; {_SAVE_AS_CSV_HINT}"
-            ) from None
+        if not self.is_typed:
+            return self._read_csv_records(self._header)
+        if self._is_by_line:
+            return self._read_json_lines_records()
+        return self._read_multiline_json_records()
 
     # -- JSON ----------------------------------------------------------------------------------------------------------
 
@@ -139,11 +115,7 @@ class RecordReader:
         try:
             found = json.loads(text, object_pairs_hook=_JsonPairs)
         except (ValueError, RecursionError):
-            return (
-                "not a JSON object"
-                if _is_valid_utf8(text)
-                else f"not UTF-8 text; {_SAVE_AS_CSV_HINT}"
-            )
+            return "not a JSON object"
         return self._extract_columns(found)
 
     def _extract_columns(self, found: object) -> Cells:
@@ -248,14 +220,17 @@ class _JsonPairs(list[tuple[str, Any]]):
     """The key-value pairs of a JSON object in file order, including duplicate keys."""
 
 
-def _detect_encoding(head: bytes) -> str:
-    for mark, what in _BINARY_FILE_SIGNATURES:
-        if head.startswith(mark):
-            raise FileFormatError(what if ";" in what else f"{what}; {_SAVE_AS_CSV_HINT}")
-    try:
-        return text_encoding.detect_encoding(head)
-    except text_encoding.NotText as error:
-        raise FileFormatError(str(error)) from None
+def _check_text_and_count_line_ends(text: io.TextIOWrapper) -> int:
+    """Read a whole file and rewind it. Return its number of line feeds, or raise `FileFormatError` if it is not UTF-8."""
+    line_ends = 0
+    while chunk := text.read(_CHUNK_CHARS):
+        try:
+            require_utf8(chunk, line_ends + 1)
+        except UnreadableFile as error:
+            raise FileFormatError(f'{error} (in Excel: "CSV UTF-8")') from None
+        line_ends += chunk.count("\n")
+    text.seek(0)
+    return line_ends
 
 
 def _locate_columns(header: CsvHeader, columns: Sequence[str], optional: str) -> list[int]:
@@ -263,14 +238,12 @@ def _locate_columns(header: CsvHeader, columns: Sequence[str], optional: str) ->
     if header.missing:
         detail = f"the header lacks {', '.join(header.missing)}; the first line must name the columns: {','.join(columns)}"
         raise FileFormatError(detail, header.line)
-    known = [column for column in (*columns, optional) if column in header.titles]
-    for column in known:
-        if header.titles.count(column) > 1:
-            detail = f"the column {column} appears twice; keep the right one"
-            raise FileFormatError(detail, header.line)
     if any(sum(map(bool, map(str.strip, cells))) >= len(columns) for cells in header.above):
         raise FileFormatError("the header is below data; move it to the top", header.line)
-    return [header.titles.index(column) for column in known]
+    try:
+        return list(locate_columns(header.titles, (*columns, optional)).values())
+    except UnreadableFile as error:
+        raise FileFormatError(f"the header {error}", header.line) from None
 
 
 @lru_cache(maxsize=256)
@@ -311,8 +284,3 @@ def _is_multiline_json(beginning: str) -> bool:
     except (ValueError, RecursionError):
         return False
     return "\n" in text[:end]
-
-
-def _is_valid_utf8(text: str) -> bool:
-    """Return whether `text` was decoded without invalid UTF-8 bytes."""
-    return not any("\udc80" <= character <= "\udcff" for character in text)

@@ -10,7 +10,7 @@ import pytest
 from holdfast import wire
 from holdfast.cli.closed_keys import closed_csv
 from holdfast.cli.closed_keys.decisions import ReadOptions, read_decisions
-from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
+from holdfast.text.small_files import UnreadableFile
 
 ROWS = [
     ["key", "token", "state", "decision", "result", "note"],
@@ -43,8 +43,8 @@ def read_row(options=None, **cells):
 
 SAVED = {
     "utf-8 with mark": save(ROWS, "utf-8-sig"),
-    "ansi with semicolons": save(ROWS, "cp1252", delimiter=";"),
-    "unicode text": save(ROWS, "utf-16", delimiter="\t"),
+    "semicolons": save(ROWS, delimiter=";"),
+    "tabs": save(ROWS, delimiter="\t"),
     "separator line": save(ROWS, "utf-8-sig", "sep=;\r\n", delimiter=";"),
     "carriage returns": save(ROWS, lineterminator="\r"),
     "all quoted": save(ROWS, quoting=csv.QUOTE_ALL),
@@ -61,7 +61,7 @@ def test_list_reads_the_same_however_it_was_saved(form):
     found = read(SAVED[form])
     seen = [(it.key, it.token, it.action, it.result, it.reason) for it in found.decisions]
     assert (seen, found.problems, found.undecided_count) == (EXPECTED, [], 1)
-    assert bool(found.warnings) == form.startswith("ansi")
+    assert found.warnings == []
 
 
 @pytest.mark.parametrize(
@@ -137,16 +137,27 @@ def test_unquoted_separator_in_a_cell_is_not_cut_off():
     assert "more cells than the header" in problem
 
 
-def test_other_code_page_needs_its_name():
-    data = save([ROWS[0], ["k", "t1", "", "done", '"оплачено"', ""]], "cp1251")
-    assert "--encoding" in read(data).problems[0]
-    assert read(data, encoding="cp1251").decisions[0].result == '"оплачено"'
+@pytest.mark.parametrize("encoding", ["cp1252", "cp1250", "utf-16", "utf-16-le"])
+def test_other_encoding_needs_its_name(encoding):
+    data = save(ROWS, encoding)
+    with pytest.raises(UnreadableFile, match=r"is not UTF-8 text.*save it as UTF-8.*--encoding"):
+        read(data)
+    assert read(data, encoding=encoding) == read(save(ROWS))
+
+
+def test_encoding_does_not_apply_to_a_file_that_declares_utf8():
+    assert read(save(ROWS, "utf-8-sig"), encoding="cp1252") == read(save(ROWS))
+
+
+def test_utf16_is_refused_under_the_name_of_a_code_page():
+    with pytest.raises(UnreadableFile, match="is not cp1252 text; correct --encoding"):
+        read(save(ROWS, "utf-16"), encoding="cp1252")
 
 
 @pytest.mark.parametrize(
     ("data", "complaint"),
     [
-        (b"\xd0\xcf\x11\xe0", "save it as .xlsx without a password"),
+        (b"\xd0\xcf\x11\xe0", "as .xlsx without a password"),
         (b"", "is empty"),
         (b"a,b\n", "no column named"),
         (b"key;decision\nk;done\n", "no column named 'token';"),
@@ -155,7 +166,7 @@ def test_other_code_page_needs_its_name():
     ],
 )
 def test_file_that_is_no_list_is_refused(data, complaint):
-    with pytest.raises(UnreadableTable, match=complaint):
+    with pytest.raises(UnreadableFile, match=complaint):
         read(data)
 
 

@@ -14,7 +14,7 @@ import pytest
 import holdfast
 from holdfast.cli.closed_keys import workbook
 from holdfast.cli.closed_keys.decisions import ReadOptions, read_decisions
-from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
+from holdfast.text.small_files import UnreadableFile
 from kit.command import run
 
 pytestmark = pytest.mark.slow
@@ -167,5 +167,5 @@ UNREADABLE = {
 def test_file_that_is_no_usable_workbook_is_refused(kind, monkeypatch):
     monkeypatch.setattr(workbook, "ROWS_MAX", 100)
     build, complaint = UNREADABLE[kind]
-    with pytest.raises(UnreadableTable, match=complaint):
+    with pytest.raises(UnreadableFile, match=complaint):
         read(build())

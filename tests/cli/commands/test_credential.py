@@ -37,12 +37,12 @@ def test_node_accepts_a_bearer_token_whose_hash_the_digest_command_printed(lengt
     assert found.name == "worker"
 
 
-def test_digest_ignores_utf16_encoding_and_trailing_whitespace() -> None:
-    """An access token must get the same SHA-256 digest if it is saved as UTF-16 or with trailing whitespace.
+def test_digest_ignores_byte_order_mark_and_trailing_whitespace() -> None:
+    """An access token must get the same SHA-256 digest if it is saved with a byte-order mark or trailing whitespace.
 
     Notepad and PowerShell can write files like that.
     """
-    result = digest("holdfast_token \r\n".encode("utf-16"))
+    result = digest("holdfast_token \r\n".encode("utf-8-sig"))
     assert result.output.strip() == hashlib.sha256(b"holdfast_token").hexdigest()
 
 
@@ -55,7 +55,7 @@ def test_digest_ignores_utf16_encoding_and_trailing_whitespace() -> None:
         ("t" * 100_000, "is longer than 512 bytes"),
         ("schlüssel", "printable ASCII"),
         ("one\ntwo", "printable ASCII"),
-        ("token".encode("utf-16-le"), "is UTF-16 without a byte-order mark"),
+        ("token".encode("utf-16-le"), "save it as UTF-8"),
     ],
 )
 def test_digest_rejects_invalid_token_without_echoing_it(given: str | bytes, why: str) -> None:

@@ -177,7 +177,6 @@ def test_empty_export_warns_and_its_import_sets_floor_and_period(hf):
 
 READABLE = {
     "bom and crlf": b"\xef\xbb\xbf" + EXPORT.replace(b"\n", b"\r\n"),
-    "utf-16": EXPORT.decode().encode("utf-16"),
     "gzip": gzip.compress(EXPORT),
     "blank lines": b"\n" + EXPORT.replace(b"\n", b" \n\n"),
     "reformatted": "\n".join(
@@ -201,21 +200,21 @@ FAULTY = {
     "the checksum does not match": EXPORT.replace(b'6,"floor":1', b'6,"floor":2'),
     "records were removed or added (5 so far, not 6)": b"".join(LINES[:2] + LINES[3:]),
     "line 2: the record is invalid (the key is not below": EXPORT.replace(b'x":""', b'x":"a"'),
-    "line 5: it is cut off or damaged": EXPORT.replace(b"/paid", b"/p\xe4id"),
+    "is not UTF-8 text (line 5 has the byte 0xE4)": EXPORT.replace(b"/paid", b"/p\xe4id"),
     "line 9: text follows the end line": EXPORT * 2,
-    "line 1: the header of an export is missing": b"".join(LINES[1:]),
+    "is not the header of an export": b"".join(LINES[1:]),
     "line 1: the header is invalid": EXPORT.replace(b'"prefix":"",', b""),
     "has format 2": EXPORT.replace(b'"format":1', b'"format":2'),
-    "export of the history": b'{"line":"trail","format":1}\n',
-    "list of `holdfast closed`": b"key,state,token\r\n",
+    "which has one JSON object on each line": b'{"line":"trail","format":1}\n',
+    "line 1: 'key,state,token' is not the header": b"key,state,token\r\n",
     "is not the header": b'{"a":' + b"[" * 60_000,
     "line 2: it has more than 65,536 characters": LINES[0] + b"x" * 70_000,
     "only blank lines": b"\n" * 2_000,
     "cut off or damaged after line": gzip.compress(EXPORT)[:-4],
-    "it is cut off or damaged after": EXPORT.decode().encode("utf-16")[:-1],
-    "UTF-16 without a byte-order mark": EXPORT.decode().encode("utf-16-le"),
-    "a SQLite database": b"SQLite format 3\0",
-    "is binary": b"\x01\x02\x03\0\0\0\x07",
+    "(line 1 has the byte 0xFF); save it as UTF-8": b"\xff\xfe"
+    + EXPORT.decode().encode("utf-16-le"),
+    "(line 1 has the byte 0x00); save it as UTF-8": EXPORT.decode().encode("utf-16-le"),
+    "or write an export with `holdfast records export`": b"SQLite format 3\0",
 }
 
 

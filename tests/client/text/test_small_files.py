@@ -10,8 +10,13 @@ from hypothesis import strategies as st
 
 import holdfast
 from holdfast.connection.credentials import parse_bearer_token
-from holdfast.text.small_files import env_variable_bytes, expand_path, strip_bom_and_whitespace
-from holdfast.text.text_encoding import NotText, decode_text
+from holdfast.text.small_files import (
+    UnreadableFile,
+    decode_text,
+    env_variable_bytes,
+    expand_path,
+    parse_secret,
+)
 
 VALUE = "holdfast_0123456789abcdef"
 
@@ -23,35 +28,60 @@ VALUE = "holdfast_0123456789abcdef"
         VALUE.encode("utf-8-sig"),
         f"\r\n {VALUE}\t \r\n".encode(),
         f"{VALUE}\u00a0\n".encode(),
-        f"{VALUE}\r\n".encode("utf-16"),
-        b"\xfe\xff" + f"{VALUE}\n".encode("utf-16-be"),
-        VALUE.encode("utf-32"),
     ],
 )
 def test_secret_file_is_stripped_of_bom_and_whitespace(data: bytes) -> None:
-    assert strip_bom_and_whitespace(data) == VALUE.encode()
+    assert parse_secret(data) == VALUE.encode()
     assert parse_bearer_token(data) == VALUE
 
 
 @given(st.binary(min_size=16, max_size=64))
 def test_binary_secret_is_kept_except_for_trailing_line_ends(data: bytes) -> None:
     data = b"\x80" + data + b"\xff"
-    assert strip_bom_and_whitespace(data) == data
-    assert strip_bom_and_whitespace(data + b"\r\n") == data
+    assert parse_secret(data) == data
+    assert parse_secret(data + b"\r\n") == data
 
 
 @pytest.mark.parametrize(
-    ("data", "words"),
+    "data",
     [
-        (VALUE.encode("utf-16-le"), "is UTF-16 without a byte-order mark; save it as UTF-8"),
-        (VALUE.encode("utf-16-be"), "is UTF-16 without a byte-order mark"),
-        (b"ok\nZo\xeb\n", r"line 2 has the byte 0xEB\); save it as UTF-8"),
-        (b"\xff\xfea", "begins as UTF-16, but the rest is not"),
+        b"\xff\xfe" + bytes(range(1, 30)),
+        b"\xff\xfe\0\0" + b"ab" * 14,
+        b"\xfe\xff" + b"\xd8\x01" * 15,
+        b"\xff\xfe" + b"ab\x01\x00" * 8,
+        b"\xef\xbb\xbf\x80" + bytes(range(28)),
+        b"\0\0" + bytes(range(120, 150)),
+        b" first line\r\nsecond line ",
     ],
 )
-def test_file_with_ambiguous_encoding_raises_not_text(data: bytes, words: str) -> None:
-    with pytest.raises(NotText, match=words):
+def test_binary_secret_that_resembles_text_keeps_its_value(data: bytes) -> None:
+    """Random bytes may begin like a byte-order mark or contain zeros. Every node must take them as they are."""
+    assert parse_secret(data) == data
+
+
+@pytest.mark.parametrize("codec", ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize(
+    "text", [VALUE, f"\ufeff{VALUE}\r\n", "geheimer-Schlüssel", "\ufeff" + "秘密" * 8]
+)
+def test_secret_or_token_in_utf16_or_utf32_is_refused(text: str, codec: str) -> None:
+    for parse in (parse_secret, parse_bearer_token):
+        with pytest.raises(ValueError, match="save it as UTF-8"):
+            parse(text.encode(codec))
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (VALUE.encode("utf-16-le"), "line 1 has the byte 0x00"),
+        (b"\xfe\xff" + VALUE.encode("utf-16-be"), "line 1 has the byte 0xFE"),
+        (b"\xef\xbb\xbfok\nZo\xeb\n", "line 2 has the byte 0xEB"),
+        (b"ok\n" + "appended".encode("utf-16-le"), "line 2 has the byte 0x00"),
+    ],
+)
+def test_text_that_is_not_utf8_is_refused_with_line_and_byte(data: bytes, cause: str) -> None:
+    with pytest.raises(UnreadableFile) as refused:
         decode_text(data)
+    assert str(refused.value) == f"is not UTF-8 text ({cause}); save it as UTF-8"
 
 
 def test_invalid_token_is_not_quoted_in_error() -> None:
@@ -63,14 +93,14 @@ def test_invalid_token_is_not_quoted_in_error() -> None:
         VALUE.encode("utf-16-le"),
         b"x" * 5000,
     ):
-        with pytest.raises(ValueError, match=r"token|bytes|UTF-16") as refused:
+        with pytest.raises(ValueError, match=r"token|bytes") as refused:
             parse_bearer_token(data)
         assert "two" not in str(refused.value)
 
 
 def test_empty_credential_environment_variable_is_treated_as_unset(tmp_path: Path) -> None:
     file = tmp_path / "token"
-    file.write_bytes(f"{VALUE}\r\n".encode("utf-16"))
+    file.write_bytes(f"{VALUE}\r\n".encode("utf-8-sig"))
     environ = {"HOLDFAST_BEARER": "", "HOLDFAST_BEARER_FILE": str(file), "HOLDFAST_CA_FILE": ""}
     assert holdfast.credentials_from_environment(environ) == holdfast.Credentials(VALUE)
     environ = {"HOLDFAST_BEARER": f"{VALUE}\n", "HOLDFAST_BEARER_FILE": ""}

@@ -36,12 +36,9 @@ def refused(folder: Path, text: str | bytes, environ: dict[str, str] | None = No
     return str(caught.value).removeprefix(str(path))
 
 
-@pytest.mark.parametrize(
-    "encoding", ["utf-8-sig", "utf-16", "utf-32"], ids=["marked", "UTF-16", "UTF-32"]
-)
-def test_config_loads_in_any_encoding_with_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+def test_config_loads_with_byte_order_mark_and_crlf(tmp_path: Path) -> None:
     text = TEXT.replace("\n", "\r\n") + "quotas: [{owner: Zoë, holds: 1}]\r\n"
-    loaded = load(write(tmp_path, text.encode(encoding)), {})
+    loaded = load(write(tmp_path, text.encode("utf-8-sig")), {})
     assert loaded.machine_limits.quotas[0].owner == "Zoë"
 
 
@@ -150,7 +147,8 @@ def test_empty_required_setting_is_reported(tmp_path: Path) -> None:
 def test_unsupported_encoding_is_reported_with_line(tmp_path: Path) -> None:
     text = f"{TEXT}quotas: [{{owner: Zoë, holds: 1}}]\n"
     assert "line 5 has the byte 0xEB); save it as UTF-8" in refused(tmp_path, text.encode("cp1252"))
-    assert "is UTF-16 without a byte-order mark" in refused(tmp_path, TEXT.encode("utf-16-le"))
+    for encoding in ("utf-16", "utf-16-le", "utf-32"):
+        assert "is not UTF-8 text (line 1 has" in refused(tmp_path, TEXT.encode(encoding))
 
 
 @pytest.mark.parametrize(
@@ -179,23 +177,24 @@ def test_hint_for_an_invalid_integer_suggests_no_number_when_none_is_equivalent(
     [
         f"{SECRET}\r\n".encode("utf-8-sig"),
         f"{SECRET} \n".encode(),
-        f"{SECRET}\r\n".encode("utf-16"),
     ],
-    ids=["marked", "trailing space", "UTF-16"],
+    ids=["marked", "trailing space"],
 )
-def test_secret_is_normalized_across_editor_encodings_with_warning(
-    tmp_path: Path, data: bytes
-) -> None:
-    """Nodes must read the same shared secret from a file even if an editor added a byte-order mark or a space.
-
-    Older versions do not strip these characters, so such a file also causes a warning about rolling upgrades.
-    """
+def test_secret_ignores_what_an_editor_adds(tmp_path: Path, data: bytes) -> None:
+    """Nodes must read the same shared secret from a file even if an editor added a byte-order mark or a space."""
     file = tmp_path / "secret"
     file.write_bytes(data)
     file.chmod(0o600)
     loaded = load(write(tmp_path, f"{TEXT}secret_file: secret\n"), {})
     assert loaded.secret.reveal() == SECRET.encode()
-    assert any("remove it before a rolling upgrade" in each for each in loaded.warnings)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_utf16_secret_is_refused_with_the_name_of_its_file(tmp_path: Path, encoding: str) -> None:
+    file = tmp_path / "secret"
+    file.write_bytes(f"{SECRET}\r\n".encode(encoding))
+    message = refused(tmp_path, f"{TEXT}secret_file: secret\n")
+    assert f"'{file}' is UTF-16 or UTF-32; save it as UTF-8" in message
 
 
 def test_empty_secret_variable_is_ignored_if_other_variable_is_set(tmp_path: Path) -> None:

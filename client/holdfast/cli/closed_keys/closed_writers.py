@@ -15,13 +15,13 @@ import click
 import holdfast
 from holdfast.cli import exit_codes, formatting
 from holdfast.cli.closed_keys import closed_csv
-from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
 from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.layout import INDENT, KeyTable, measure_text, shorten_text, wrap_line
 from holdfast.cli.output import fail, format_json
 from holdfast.cli.streams import stage_output
 from holdfast.payments.description import describe_payment, summarize_payment
 from holdfast.text.escaping import escape_unprintable
+from holdfast.text.small_files import UnreadableFile
 
 PADDED_WIDTH_MAX: Final = 60
 """The widest that a column is padded. A longer cell shifts the rest of its own row, instead of widening every row."""
@@ -235,7 +235,7 @@ class WorkbookWriter:
         try:
             with stage_output(self._file, may_replace=False) as (stream, _):
                 stream.write(self._build(self._rows))
-        except UnreadableTable as error:
+        except UnreadableFile as error:
             fail(f"{self._file} was not written, because it {error}", exit_codes.FAILED)
         except FileExistsError:
             fail(f"{self._file} exists, or is being written; choose another name", exit_codes.USAGE)

@@ -40,8 +40,6 @@ _FORMULA_ERROR: Final = re.compile(r"#(?:N/A|NV|[A-Z/0]+[!?])")
 _WORD_GAP: Final = re.compile(r"[\s_\-\u2010-\u2015\u2212]+")
 _CURLY_QUOTE: Final = re.compile("[\u201c-\u201f]")
 _STRING_OR_SPACE: Final = re.compile(rf'("(?:[^"\\]|\\.)*")|[{SPACES}]')
-_NOT_WESTERN: Final = re.compile("\ufffd|[\xa1-\xff]{3}")
-"""What text in another code page looks like when it is read as Western."""
 
 _COPY_AGAIN: Final = "copy the cell from a new export"
 _KEEP_DIGITS: Final = (
@@ -63,7 +61,7 @@ class ReadOptions:
         declined: The default error class for rows marked `declined`.
         is_text: Whether results are stored as they are typed, instead of having to be JSON.
         result_field: If set, each result is wrapped in a JSON object, as the value of this field.
-        encoding: The encoding of a file without a byte-order mark.
+        encoding: The encoding of a CSV file that is not UTF-8.
     """
 
     reason: str
@@ -110,17 +108,12 @@ class DecisionList:
 
 
 def read_decisions(data: bytes, options: ReadOptions) -> DecisionList:
-    """Parse an operator's decisions from CSV or .xlsx `data`, merging duplicate rows. Raise `UnreadableTable` for a bad file."""
-    rows, is_assumed = _read_table(data, options.encoding)
+    """Parse an operator's decisions from CSV or .xlsx `data`, merging duplicate rows. Raise `UnreadableFile` for a bad file."""
     found = DecisionList()
     rows_with_numbers = []
-    if is_assumed:
-        found.warnings.append(
-            "the file is not UTF-8, and was read as Windows-1252; if letters look wrong, pass --encoding"
-        )
-    for row in rows:
+    for row in _read_table(data, options.encoding):
         try:
-            decision = _read_row(row, options, is_encoding_assumed=is_assumed)
+            decision = _read_row(row, options)
         except InvalidCell as problem:
             found.problems.append(f"row {row.number}: {problem}")
             continue
@@ -145,14 +138,14 @@ def read_decisions(data: bytes, options: ReadOptions) -> DecisionList:
     return found
 
 
-def _read_table(data: bytes, encoding: str | None) -> tuple[Iterable[spreadsheet.Row], bool]:
-    """Return the rows of an .xlsx or CSV file, and whether the file's text encoding had to be guessed."""
+def _read_table(data: bytes, encoding: str | None) -> Iterable[spreadsheet.Row]:
+    """Return the rows of an .xlsx or CSV file."""
     if data.startswith(spreadsheet.ZIP_SIGNATURE):
         with explain_missing_extras("xlsx", "reading a workbook"):
             from holdfast.cli.closed_keys.workbook import read_rows
-        return read_rows(data, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS), False
-    text, is_assumed = spreadsheet.decode_table(data, encoding)
-    return spreadsheet.read_rows(text, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS), is_assumed
+        return read_rows(data, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS)
+    text = spreadsheet.decode_table(data, encoding)
+    return spreadsheet.read_rows(text, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS)
 
 
 def merge_duplicates(decisions: Iterable[Decision]) -> tuple[list[Decision], list[str]]:
@@ -202,9 +195,7 @@ def _canonicalize_json(text: str) -> bytes | None:
         return None
 
 
-def _read_row(
-    row: spreadsheet.Row, options: ReadOptions, *, is_encoding_assumed: bool
-) -> Decision | None:
+def _read_row(row: spreadsheet.Row, options: ReadOptions) -> Decision | None:
     cells = row.cells
     if row.has_excess:
         raise InvalidCell(
@@ -219,12 +210,6 @@ def _read_row(
                 f"it has the result {typed!r} but no decision; add one, or clear the result"
             )
         return None
-    for name in ("result", "note"):
-        if is_encoding_assumed and _NOT_WESTERN.search(cells[name]):
-            raise InvalidCell(
-                f"the {name} {cells[name]!r} is in an unknown code page; pass --encoding, such as cp1251, or "
-                f"{spreadsheet.SAVE_AS_CSV}"
-            )
     key, *other_spellings = _read_key(cells["key"], is_exact=is_exact)
     return Decision(
         row.number,

@@ -14,7 +14,6 @@ import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.closed_keys import batch_resolution, decisions
 from holdfast.cli.closed_keys.batch_resolution import Batch, Item, Status
-from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
 from holdfast.cli.connection import call_client_or_exit
 from holdfast.cli.formatting import describe_state, format_count, format_result
 from holdfast.cli.output import (
@@ -28,8 +27,7 @@ from holdfast.cli.output import (
 from holdfast.cli.streams import open_input
 from holdfast.payments.description import describe_payment
 from holdfast.text.escaping import escape_unprintable
-from holdfast.text.small_files import read_stream_with_limit
-from holdfast.text.text_encoding import NotText
+from holdfast.text.small_files import UnreadableFile, read_stream_with_limit
 
 FILE_BYTES_MAX: Final = 256 << 20
 """The maximum size of a file of decisions, which is read into memory: about a million rows."""
@@ -99,7 +97,7 @@ def _read_or_exit(request: FileRequest) -> decisions.DecisionList:
         with open_input(request.file) as stream:
             data = read_stream_with_limit(stream, FILE_BYTES_MAX)
         found = decisions.read_decisions(data, request.options)
-    except (NotText, UnreadableTable) as error:
+    except UnreadableFile as error:
         fail(f"{request.file} {error}", exit_codes.USAGE)
     for warning in found.warnings:
         print_warning(warning)

@@ -19,8 +19,9 @@ from openpyxl.styles.numbers import FORMAT_TEXT
 from openpyxl.utils import get_column_letter
 
 from holdfast.cli.closed_keys import spreadsheet
-from holdfast.cli.closed_keys.spreadsheet import Row, UnreadableTable
-from holdfast.text.csv_header import HEADER_ROW_MAX
+from holdfast.cli.closed_keys.spreadsheet import Row
+from holdfast.text.csv_header import HEADER_ROW_MAX, locate_columns
+from holdfast.text.small_files import UnreadableFile
 
 UNPACKED_BYTES_MAX: Final = 64 << 20
 """The maximum uncompressed size of a workbook: about 50,000 keys."""
@@ -48,7 +49,7 @@ _SAVE_AGAIN: Final = "save it from the spreadsheet as .xlsx, or export the list 
 
 
 def build_workbook(rows: Sequence[Sequence[str]]) -> bytes:
-    """Build an .xlsx file from `rows`, header first. Raise `UnreadableTable` if the file would be too large to read back."""
+    """Build an .xlsx file from `rows`, header first. Raise `UnreadableFile` if the file would be too large to read back."""
     book = openpyxl.Workbook(write_only=True)
     sheet = book.create_sheet("closed keys")
     sheet.freeze_panes = "B2"
@@ -72,7 +73,7 @@ def read_rows(data: bytes, required: Collection[str], optional: Collection[str])
     """Return the rows of the one sheet that has the required columns.
 
     Raises:
-        UnreadableTable: The file is damaged, too large or not a workbook, or no sheet or several sheets have the columns.
+        UnreadableFile: The file is damaged, too large or not a workbook, or no sheet or several sheets have the columns.
     """
     try:
         with warnings.catch_warnings():
@@ -81,14 +82,14 @@ def read_rows(data: bytes, required: Collection[str], optional: Collection[str])
             book = openpyxl.load_workbook(_unpack(data), read_only=True, keep_links=False)
             with contextlib.closing(book):
                 sheet, number, titles = _find_header(book.worksheets, required)
-                places = spreadsheet.locate_columns(titles, [*required, *optional])
+                places = locate_columns(titles, [*required, *optional])
                 rows = _iterate_rows(sheet, number + 1, places, [*required, *optional])
                 return [each for each in rows if not spreadsheet.is_header(each.cells, required)]
-    except UnreadableTable:
+    except UnreadableFile:
         raise
     except Exception as error:  # openpyxl passes on whatever its parsers raise
         cause = error.__cause__ or error
-        raise UnreadableTable(
+        raise UnreadableFile(
             f"is damaged, or is no .xlsx workbook ({type(cause).__name__}: {cause!s:.200}); {_SAVE_AGAIN}"
         ) from error
 
@@ -106,7 +107,7 @@ def _check_size(archive: zipfile.ZipFile, packed_bytes: int) -> None:
     size = sum(each.file_size for each in parts)
     size_max = min(UNPACKED_BYTES_MAX, PACKING_RATIO_MAX * packed_bytes)
     if size > size_max or len(parts) > PARTS_MAX:
-        raise UnreadableTable(
+        raise UnreadableFile(
             f"unpacks to {size:,} bytes in {len(parts):,} parts, and the limits for this file are {size_max:,} and "
             f"{PARTS_MAX:,}; export fewer keys at a time, with a prefix or --limit"
         )
@@ -118,11 +119,11 @@ def _unpack(data: bytes) -> io.BytesIO:
     with zipfile.ZipFile(io.BytesIO(data)) as archive, zipfile.ZipFile(stream, "w") as copy:
         _check_size(archive, len(data))
         if "[Content_Types].xml" not in archive.namelist():
-            raise UnreadableTable(f"is another kind of file, such as .ods or .zip; {_SAVE_AGAIN}")
+            raise UnreadableFile(f"is another kind of file, such as .ods or .zip; {_SAVE_AGAIN}")
         for part in archive.infolist():
             # `zipfile` cannot bound the output of the other methods.
             if part.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
-                raise UnreadableTable(f"has a compression that no spreadsheet uses; {_SAVE_AGAIN}")
+                raise UnreadableFile(f"has a compression that no spreadsheet uses; {_SAVE_AGAIN}")
             with archive.open(part) as source:
                 content = source.read(part.file_size)
             # openpyxl undoes the upper-case form of this one escape, and only in some cells. `_read_text` undoes them all.
@@ -140,11 +141,11 @@ def _find_header(sheets: Sequence[Any], required: Collection[str]) -> tuple[Any,
         headers = [(sheet, at, it) for at, it in enumerate(rows, 1) if set(required) <= set(it)]
         found += headers[:1]
     if not found:
-        raise UnreadableTable(
+        raise UnreadableFile(
             f"has no sheet with the columns {', '.join(required)}; keep the header of `holdfast closed --xlsx`"
         )
     if len(found) > 1:
-        raise UnreadableTable(
+        raise UnreadableFile(
             f"has lists in the sheets {found[0][0].title!r} and {found[1][0].title!r}; keep one list in a file"
         )
     return found[0]
@@ -156,7 +157,7 @@ def _iterate_rows(
     rows = sheet.iter_rows(min_row=first, max_col=max(places.values()) + 1)
     for number, row in enumerate(rows, start=first):
         if number > ROWS_MAX:
-            raise UnreadableTable(f"has more than {ROWS_MAX:,} rows; {_SAVE_AGAIN}")
+            raise UnreadableFile(f"has more than {ROWS_MAX:,} rows; {_SAVE_AGAIN}")
         filled = {name: row[at] for name, at in places.items() if row[at].value is not None}
         if filled:
             texts = {name: _read_text(cell.value) for name, cell in filled.items()}

@@ -26,8 +26,6 @@ from holdfast.cli.output import (
     print_warning,
 )
 from holdfast.cli.streams import divert_report, spool_input, stage_output
-from holdfast.text.small_files import open_text_file
-from holdfast.text.text_encoding import NotText
 from holdfast.verifying import Incomplete, Tampered, verify
 
 if TYPE_CHECKING:
@@ -200,12 +198,10 @@ def verify_export(file: Path, as_json: bool) -> None:
 
 def _verify_or_exit(file: Path, content: Path, as_json: bool = False) -> Verified:
     try:
-        with open_text_file(content) as lines:
+        with content.open(encoding="utf-8-sig", errors="surrogateescape") as lines:
             return verify(lines)
     except Incomplete as incomplete:
         return incomplete.found
-    except NotText as error:
-        fail(f"{file} {error}", exit_codes.FAILED)
     except Tampered as tampered:
         if as_json:
             bad = {"line": tampered.line, "block": tampered.block, "reason": tampered.reason}

@@ -108,7 +108,7 @@ class _KeyRequest:
 @click.option(
     "--encoding",
     metavar="NAME",
-    help="With --from: a CSV file's code page, such as cp1250, if it is neither Unicode nor Windows-1252.",
+    help="With --from: the encoding of a CSV file that is not UTF-8, such as cp1252 or utf-16.",
 )
 @click.option("--dry-run", is_flag=True, help="With --from: show the preview, and change nothing.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")

@@ -27,7 +27,7 @@ import msgspec
 from holdfast import wire
 from holdfast.portable import HIGH_FLOOR_ADVICE, Count, PortableRecord
 from holdfast.table.rules.validation import check_portable_record
-from holdfast.text import text_encoding
+from holdfast.text.small_files import UnreadableFile, require_utf8
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -42,17 +42,7 @@ BLANK_LINES_MAX: Final = 1_000
 SHOWN_CHARS_MAX: Final = 40
 
 _GZIP_MAGIC: Final = b"\x1f\x8b"
-_UNPACK: Final = "unpack it, or pipe its content to `holdfast records import -`"
-_RESTORE: Final = "a backup or another file of a node; use `holdfast restore`, or export the records from the cluster"
-_FOREIGN_FILES: Final = (
-    (b"SQLite format 3", "a SQLite database; export it: holdfast records export --endpoints sqlite:///FILE"),
-    (b"PGDMP", "a dump of PostgreSQL; restore it, and export the records from that database"),
-    (b"\xc1HF", _RESTORE),
-    (b"PK\x03\x04", f"a ZIP archive or a spreadsheet; {_UNPACK}"),
-    (b"\x28\xb5\x2f\xfd", f"compressed with zstd; {_UNPACK}"),
-    (b"\xfd7zXZ", f"compressed with xz; {_UNPACK}"),
-    (b"BZh", f"compressed with bzip2; {_UNPACK}"),
-)  # fmt: skip
+_WRITE_EXPORT: Final = "write an export with `holdfast records export`"
 _EXPORT_AGAIN: Final = "copy or export the file again"
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7e]+")
 
@@ -194,19 +184,20 @@ class ExportReader:
             text = _open_text(stream)
             while line := text.readline(LINE_CHARS_MAX + 1):
                 self._number += 1
+                require_utf8(line, self._number)
                 if len(line) > LINE_CHARS_MAX:
                     raise self._build_error(
                         f"it has more than {LINE_CHARS_MAX:,} characters, unlike any line of an export; check that this is "
                         "the right file"
                     )
-                if stripped := line.encode("utf-8", "surrogateescape").strip():
+                if stripped := line.encode().strip():
                     blank_lines = 0
                     yield stripped
                 elif (blank_lines := blank_lines + 1) > BLANK_LINES_MAX:
                     raise self._build_error("there are only blank lines; check the file")
-        except text_encoding.NotText as error:
-            raise InvalidExport(f"it {error}") from None
-        except (UnicodeError, EOFError, zlib.error, gzip.BadGzipFile) as error:
+        except UnreadableFile as error:
+            raise InvalidExport(f"it {error}, or {_WRITE_EXPORT}") from None
+        except (EOFError, zlib.error, gzip.BadGzipFile) as error:
             raise InvalidExport(
                 f"it is cut off or damaged after line {self._number:,} ({error}); {_EXPORT_AGAIN}"
             ) from None
@@ -214,7 +205,9 @@ class ExportReader:
     def _parse_header(self, line: bytes) -> Header:
         fields = _decode_object(line)
         if fields.get("line") != "records":
-            raise self._build_error(_describe_foreign_line(line, fields))
+            raise self._build_error(
+                f"{_quote_start(line)} is not the header of an export, which has one JSON object on each line; {_WRITE_EXPORT}"
+            )
         if type(version := fields.get("format")) is int and version > FORMAT:
             raise self._build_error(
                 f"the export has format {version}, but this version of holdfast reads format {FORMAT}; upgrade holdfast"
@@ -227,7 +220,7 @@ class ExportReader:
     def _parse_line(self, line: bytes) -> PortableRecord | _Check:
         try:
             record = _decode_record(line)
-        except (msgspec.DecodeError, UnicodeError) as error:
+        except msgspec.DecodeError as error:
             return self._parse_check(line, error)
         if (refusal := check_portable_record(record, self.header.prefix)) is not None:
             raise self._build_error(f"the record is invalid ({refusal.detail}); {_EXPORT_AGAIN}")
@@ -236,7 +229,7 @@ class ExportReader:
     def _parse_check(self, line: bytes, record_error: Exception) -> _Check:
         try:
             check: _Check = _decode_check(line)
-        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        except (msgspec.DecodeError, RecursionError) as error:
             fault = error if "line" in _decode_object(line) else record_error
             raise self._build_error(
                 f"it is cut off or damaged ({fault}): {_quote_start(line)}; {_EXPORT_AGAIN}"
@@ -276,43 +269,22 @@ class _RewoundStream(io.RawIOBase):
         return self._head.readinto(buffer) or int(self._rest.readinto1(buffer))
 
 
-def _open_text(stream: IO[bytes] | gzip.GzipFile) -> io.TextIOWrapper:
-    """Wrap `stream` as text without seeking, decompressing gzip if needed. Raise `NotText` if the content is not text."""
-    head = stream.read(text_encoding.HEAD_BYTES)
-    if head.startswith(_GZIP_MAGIC):
-        stream = gzip.GzipFile(fileobj=io.BufferedReader(_RewoundStream(head, stream)))
-        head = stream.read(text_encoding.HEAD_BYTES)
-    for magic, description in _FOREIGN_FILES:
-        if head.startswith(magic):
-            raise text_encoding.NotText(f"is not an export of records, but {description}")
-    encoding = text_encoding.detect_encoding(head)
-    if b"\0" in head and text_encoding.encoding_from_bom(head) is None:
-        raise text_encoding.NotText(
-            "is binary, such as a backup, and not an export of records; write one with `holdfast records export`"
-        )
+def _open_text(stream: IO[bytes]) -> io.TextIOWrapper:
+    """Wrap `stream` as text without seeking, decompressing gzip if needed."""
+    head = stream.read(len(_GZIP_MAGIC))
     whole = io.BufferedReader(_RewoundStream(head, stream))
-    return io.TextIOWrapper(whole, encoding, errors="surrogateescape")
+    content = gzip.GzipFile(fileobj=whole) if head == _GZIP_MAGIC else whole
+    return io.TextIOWrapper(content, "utf-8-sig", errors="surrogateescape")
 
 
 def _decode_object(line: bytes) -> dict[str, Any]:
     """Parse `line` as a JSON object. Return an empty dict if it is not one."""
     try:
         return msgspec.json.decode(line, type=dict[str, Any])
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except (msgspec.DecodeError, RecursionError):
         return {}
 
 
-def _describe_foreign_line(line: bytes, fields: dict[str, Any]) -> str:
-    remedy = "write an export with `holdfast records export`"
-    if fields.get("line") == "trail":
-        return f"this is an export of the history, which has no results; {remedy}"
-    if "key" in fields:
-        return f"the header of an export is missing; {remedy}"
-    if re.search(rb"\bkey\b.*\btoken\b", line) and not line.startswith(b"{"):
-        return f"this is a list of `holdfast closed`, for `holdfast resolve --from`; {remedy}"
-    return f"{_quote_start(line)} is not the header of an export, which has one JSON object on each line; {remedy}"
-
-
 def _quote_start(line: bytes) -> str:
-    text = line.decode(errors="replace")
+    text = line.decode()
     return repr(text[:SHOWN_CHARS_MAX] + "..." * (len(text) > SHOWN_CHARS_MAX))

@@ -7,6 +7,11 @@ import { readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { warn } from "../errors.js";
 
+/** A byte that could not be decoded, or a zero byte, with which UTF-16 would pass for valid UTF-8. */
+const NOT_UTF8 = ["\0", "\ufffd"];
+/** As in OpenSSL, the text around PEM blocks may be in any code page. */
+const NOT_PEM = ["\0"];
+
 /** PEM text, as for `node:tls`. */
 export interface TlsOptions {
   /** The authorities to trust, instead of Node's own. */
@@ -37,14 +42,14 @@ export function keepLastValue<T>(subject: string, read: () => T): () => T {
 }
 
 export function followEnvironmentToken(): () => string | undefined {
-  const readToken = followFileNamedBy("HOLDFAST_BEARER_FILE");
+  const readToken = followFileNamedBy("HOLDFAST_BEARER_FILE", NOT_UTF8);
   return () => process.env.HOLDFAST_BEARER || readToken();
 }
 
 export function followEnvironmentTls(): () => TlsOptions {
-  const readCa = followFileNamedBy("HOLDFAST_CA_FILE");
-  const readCert = followFileNamedBy("HOLDFAST_CERTIFICATE_FILE");
-  const readKey = followFileNamedBy("HOLDFAST_KEY_FILE");
+  const readCa = followFileNamedBy("HOLDFAST_CA_FILE", NOT_PEM);
+  const readCert = followFileNamedBy("HOLDFAST_CERTIFICATE_FILE", NOT_PEM);
+  const readKey = followFileNamedBy("HOLDFAST_KEY_FILE", NOT_PEM);
   return () => {
     const cert = readCert();
     const files = { ca: readCa(), cert, key: readKey() ?? cert };
@@ -55,8 +60,14 @@ export function followEnvironmentTls(): () => TlsOptions {
   };
 }
 
-/** Return a function that reads the file, also after a change of the working directory. */
-function followFileNamedBy(variable: string): () => string | undefined {
+/** Return a function that reads the file as UTF-8, also after a change of the working directory. */
+function followFileNamedBy(variable: string, forbidden: string[]): () => string | undefined {
   const path = process.env[variable] && resolve(process.env[variable]);
-  return () => (path ? readFileSync(path, "utf8") : undefined);
+  return () => {
+    if (!path) return undefined;
+    const text = new TextDecoder().decode(readFileSync(path));
+    if (forbidden.some((each) => text.includes(each)))
+      throw new Error(`${variable}: '${path}' is not UTF-8 text; save it as UTF-8`);
+    return text;
+  };
 }

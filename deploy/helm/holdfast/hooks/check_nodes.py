@@ -14,6 +14,14 @@ from pathlib import Path
 from typing import Any
 
 
+def read_token(file: str) -> str:
+    """Return the text of a token's file, or exit if it is not UTF-8. A zero byte means UTF-16."""
+    text = Path(file).read_text("utf-8-sig", errors="replace")
+    if "\0" in text or "\ufffd" in text:
+        sys.exit(f"the token in {file} is not UTF-8 text; save it as UTF-8")
+    return text
+
+
 def fetch(url: str) -> Any:
     """Return the body of a node's successful response, or None."""
     tls = ssl.create_default_context(cafile=os.environ.get("HOLDFAST_CA_FILE"))
@@ -22,7 +30,7 @@ def fetch(url: str) -> Any:
     handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls)
     opener = urllib.request.build_opener(*handlers)
     file = os.environ.get("HOLDFAST_BEARER_FILE")
-    if token := Path(file).read_text() if file else os.environ.get("HOLDFAST_BEARER"):
+    if token := read_token(file) if file else os.environ.get("HOLDFAST_BEARER"):
         opener.addheaders = [("Authorization", f"Bearer {token.strip()}")]
     try:
         with opener.open(url, timeout=5) as response:
