@@ -31,8 +31,7 @@ from holdfast.stores.sql.sqlite.engine import open_sqlite, require_same_file
 from holdfast_ledger.errors import UnsafeFile
 from holdfast_ledger.migration import choose_ledger_schema, prepare_tables
 from holdfast_ledger.mysql_tables import prepare_mysql_tables
-from holdfast_ledger.schema import fences, payment_locks
-from holdfast_ledger.triggers import LOCK_CLASS
+from holdfast_ledger.schema import LOCK_CLASS, fences, payment_locks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -96,7 +95,7 @@ class Backend(ABC):
     @staticmethod
     @abstractmethod
     def lock_payment(connection: Connection, payment: str) -> None:
-        """Block other writers of `payment` until the transaction ends. `triggers.py` shows why fences are not enough."""
+        """Block other writers of `payment` until the transaction ends. `schema.LOCK_CLASS` shows why fences are not enough."""
 
     @staticmethod
     def insert_if_absent(connection: Connection, table: Table, row: Mapping[str, str]) -> bool:

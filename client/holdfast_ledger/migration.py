@@ -1,8 +1,12 @@
 """Creation of the ledger's tables, and migration of the tables of earlier releases.
 
 A migration runs in one transaction. SQLite and PostgreSQL both roll back DDL, so an interruption leaves the old tables. The version
-is inferred from the existing columns. Every new column has a default, so workers of earlier releases can still insert.
+is inferred from the existing columns. Every new column has a default, which the existing rows get.
 `mysql_tables.py` creates the tables on MySQL and MariaDB, and `times.py` adds the times of bookings afterwards.
+
+A ledger that was created or migrated by 0.2.0 to 0.8.0 has the triggers `holdfast_refund_cap` and `holdfast_capture_ids`. They
+check only rows without `lock_keys`, which no supported release inserts. They are left in place, because dropping them takes the
+owner's rights and blocks all writers. A future migration that alters `lock_keys` or `action` must drop them first.
 """
 
 from __future__ import annotations
@@ -33,7 +37,6 @@ from holdfast_ledger.schema import (
     references,
     reversals,
 )
-from holdfast_ledger.triggers import build_trigger_ddl, create_triggers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -69,10 +72,7 @@ _PRIVILEGES: Final = text(
 
 def build_creation_script(schema: str, roles: Sequence[str]) -> str:
     """Return a SQL script that creates the ledger's tables in the PostgreSQL `schema` and grants `roles` access to them."""
-    triggers = build_trigger_ddl("postgresql")
-    return ddl.build_script(
-        TABLE_SET, schema, roles, tables=metadata.sorted_tables, further=triggers
-    )
+    return ddl.build_script(TABLE_SET, schema, roles, tables=metadata.sorted_tables)
 
 
 def build_mysql_script(accounts: Sequence[str]) -> str:
@@ -142,10 +142,7 @@ def _create_or_migrate(connection: Connection, tables: list[Table]) -> None:
     )
     columns = {name: {each["name"] for each in listed} for (_, name), listed in found.items()}
     reject_table_name_conflicts(columns)
-    if "payments" not in columns:
-        metadata.create_all(connection, tables)
-        create_triggers(connection)
-    elif payments.c.lock_keys.name in columns["payments"]:
+    if "payments" not in columns or payments.c.lock_keys.name in columns["payments"]:
         metadata.create_all(connection, tables)
     else:
         try:
@@ -186,7 +183,16 @@ def _migrate_tables(connection: Connection) -> None:
     metadata.create_all(connection, tables=(references, reversals))
     if is_postgresql:
         _copy_postgresql_privileges(connection)
-    create_triggers(connection)
+    _drop_refund_trigger(connection)
+
+
+def _drop_refund_trigger(connection: Connection) -> None:
+    """Drop the trigger of 0.1.0 that limits refunds. It knows no reversals, so it would refuse valid refunds."""
+    if connection.dialect.name == "sqlite":
+        connection.exec_driver_sql("DROP TRIGGER IF EXISTS holdfast_refund_cap")
+        return
+    connection.exec_driver_sql("DROP TRIGGER IF EXISTS holdfast_refund_cap ON payments")
+    connection.exec_driver_sql("DROP FUNCTION IF EXISTS holdfast_refund_cap()")
 
 
 def _add_columns(connection: Connection, columns: tuple[Column[Any], ...]) -> None:

@@ -1,8 +1,8 @@
 """Creation and verification of the ledger's tables on MySQL and MariaDB.
 
 Each DDL statement commits there. Every table is therefore one `CREATE TABLE IF NOT EXISTS`, after the tables that it refers to, and
-whoever opens the ledger next creates what is still missing. There are no triggers, because no release without capture ids
-and reversals runs on these servers. The only migration is that of `times.py`, which also checks its own columns.
+whoever opens the ledger next creates what is still missing. The only migration is that of `times.py`, which also checks its own
+columns.
 """
 
 from __future__ import annotations

@@ -50,6 +50,15 @@ NAME_BYTES_MAX: Final = 256
 CURRENCY_CHARACTERS: Final = 3
 """The length of an ISO 4217 currency code, such as EUR."""
 
+LOCK_CLASS: Final = 0x72666E64
+"""The first half of a payment's advisory lock on PostgreSQL ("rfnd"), the same in every release. The second is a hash of its id.
+
+Fences do not order two writers that hold different lock keys, so a writer locks its payment before it reads:
+
+    time 0  refunds A and B of 60 each both read that 100 are left
+    time 1  without that lock, both would insert their row and commit
+"""
+
 CAPTURE: Final = "capture"
 REFUND: Final = "refund"
 
@@ -97,7 +106,7 @@ def _exact_text(length: int) -> String:
 
 
 def _booking_id_column(*, primary_key: bool) -> Column[str]:
-    """Declare the column for a capture id or refund id. Its SQL name stays `refund_id`, for backward compatibility."""
+    """Declare the column for a capture id or refund id. Its SQL name is `refund_id`, as in all stored ledgers."""
     return Column(
         "refund_id",
         _exact_text(NAME_BYTES_MAX),
@@ -132,7 +141,7 @@ payments: Final[Table] = Table(
     Column("currency", _exact_text(CURRENCY_CHARACTERS), nullable=False),
     Column("fence", BigInteger, nullable=False),
     _booking_id_column(primary_key=True),
-    # The writer's keys as a JSON array; NULL in the rows of earlier releases.
+    # The writer's keys as a JSON array; NULL in the rows that 0.1.0 has stored.
     Column("lock_keys", Text().with_variant(MEDIUMTEXT(), "mysql")),
     Column("booked_at", _UtcTime, server_default=_CurrentTime()),
     **TABLE_OPTIONS,

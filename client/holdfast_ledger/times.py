@@ -4,7 +4,7 @@ It is a series of steps that each commit, and whoever opens the ledger next cont
 that fails is no error. No step rewrites a table:
 
 1. The column is added without a default, so the existing rows have no time.
-2. The column gets its default, which also serves workers of earlier releases. SQLite cannot add a default, and gets a trigger.
+2. The column gets its default, from which every new row has its time. SQLite cannot add a default, and gets a trigger.
 3. The index is built while others write. Only SQLite stops its writers, for one scan of the table.
 
 Writers queue behind a step that waits for a table, so such a step gives up after `BRIEF_WAIT_MS`.
@@ -25,8 +25,7 @@ from holdfast.stores.sql.postgresql import poolers
 from holdfast.stores.sql.schema.namespaces import qualify_name
 from holdfast_ledger.errors import CommitUnknown
 from holdfast_ledger.migration import MIGRATION_SECONDS
-from holdfast_ledger.schema import CURRENT_TIME, TIME_COLUMNS
-from holdfast_ledger.triggers import LOCK_CLASS
+from holdfast_ledger.schema import CURRENT_TIME, LOCK_CLASS, TIME_COLUMNS
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gzip
 import os
 import re
@@ -18,8 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from sqlalchemy import Engine, create_engine, event, inspect, make_url, text
-from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy import Engine, create_engine, event, inspect, make_url
 
 from holdfast_ledger import Duplicate, Ledger, Payment, RefundRefused
 from holdfast_ledger.schema import metadata
@@ -27,11 +27,22 @@ from holdfast_ledger.schema import metadata
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sqlalchemy import Connection
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 RELEASES = ("first", "second", "third")
 ORDER: dict[str, Any] = {"customer": "größe", "currency": "EUR", "fence": 20}
+PREVIOUS_WORKER = """
+import os, sys
+import holdfast_ledger
+assert holdfast_ledger.__file__.startswith(os.environ["PYTHONPATH"])
+order = {"payment": "shared", "customer": "größe", "currency": "EUR", "fence": 20}
+with holdfast_ledger.Ledger(sys.argv[1]) as ledger:
+    ledger.refund("k", **order, amount=60, refund_id="a")
+    try:
+        ledger.refund("k", **order, amount=60, refund_id="b")
+    except holdfast_ledger.RefundRefused:
+        print("refused")
+"""
 BOTH_SCHEMAS = pytest.mark.parametrize("old", ["second", "third"], indirect=True)
 
 
@@ -94,16 +105,24 @@ def structure(engine: Engine) -> str:
     return re.sub(r'"strftime[^"]*"', "None", repr([checks, *parts]))
 
 
-def insert_old_booking(
-    connection: Connection, payment: str, amount: int, action: str = "refund", **refund_id: str
-) -> bool:
-    """Send the statement with which earlier releases insert a booking, and return whether the row is new."""
-    values = ORDER | refund_id | {"payment": payment, "amount": amount, "action": action}
-    statement = text(
-        f"INSERT INTO payments ({', '.join(values)}) VALUES (:{', :'.join(values)}) "  # noqa: S608
-        "ON CONFLICT DO NOTHING RETURNING payment"
+@contextlib.contextmanager
+def append_only_role(engine: Engine, target: str) -> Iterator[str]:
+    """Yield the address of a role that may only book in the existing tables. SQLite has no roles, so there it is `target`."""
+    if engine.dialect.name == "sqlite":
+        yield target
+        return
+    role = f"Worker-{secrets.token_hex(4)}"
+    execute(
+        engine,
+        f"""CREATE ROLE "{role}" LOGIN PASSWORD 'test'; GRANT USAGE ON SCHEMA public TO "{role}";
+        GRANT SELECT, INSERT ON ALL TABLES IN SCHEMA public TO "{role}"; GRANT UPDATE ON fences TO "{role}";
+        GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO "{role}\"""",
     )
-    return bool(connection.execute(statement, values).all())
+    restricted = make_url(target).set(username=role, password="test")  # noqa: S106 - of this test's role
+    try:
+        yield restricted.render_as_string(hide_password=False)
+    finally:
+        execute(engine, f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
 
 
 @pytest.mark.slow
@@ -163,7 +182,7 @@ def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> 
                 assert contents(old) == before
     finally:
         event.remove(Engine, "after_cursor_execute", fail_once)
-    assert len(failed) >= 7
+    assert len(failed) >= 6
     assert contents(old) == after_migration(before)
 
 
@@ -189,61 +208,16 @@ def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_ki
         assert (ledger.refundable("p-1"), ledger.check_balanced().refunds) == (0, 5)
 
 
-@pytest.mark.slow
-@BOTH_SCHEMAS
-def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
+@pytest.mark.parametrize("old", ["third"], indirect=True)
+def test_refund_trigger_of_the_first_release_does_not_refuse_a_refund_after_a_reversal(
     old: Engine, target: str
 ) -> None:
-    """A worker with an older ledger version may stay connected while a newer one migrates the tables.
-
-    The older code does not add up a payment's refunds, so the database itself must reject refunds that exceed the charge.
-    """
-    with (
-        old.connect() as worker,
-        Ledger(target) as ledger,
-        Ledger(target, lock_wait_ms=500) as impatient,
-    ):
-        for payment in ("p-1", "p-2"):
-            ledger.refund("k", **ORDER, payment=payment, amount=1000, refund_id="a")
-        assert not insert_old_booking(worker, "p-1", 999)
-        with pytest.raises(IntegrityError, match="would exceed its capture"):
-            insert_old_booking(worker, "p-2", 1000)
-        worker.rollback()
-        assert insert_old_booking(worker, "p-2", 999)
-        with pytest.raises(OperationalError, match="lock"):
-            impatient.refund("k", **ORDER, payment="p-2", amount=1, refund_id="b")
-        worker.commit()
+    """That trigger adds up all refunds, including reversed ones."""
+    with Ledger(target) as ledger:
+        ledger.refund("k", **ORDER, payment="p-2", amount=1999, refund_id="a")
+        ledger.reverse_refund("k", payment="p-2", refund_id="a", fence=20)
+        ledger.refund("k", **ORDER, payment="p-2", amount=1999)
         assert ledger.refundable("p-2") == 0
-
-
-@pytest.mark.slow
-@BOTH_SCHEMAS
-def test_older_worker_cannot_refund_a_reversed_capture_or_repeat_a_capture_that_has_an_id(
-    old: Engine, target: str
-) -> None:
-    """A worker with an older ledger version knows neither reversed charges nor charges that have their own ids.
-
-    The database itself must therefore stop it from refunding a reversed charge or booking a charge with an id again.
-    """
-    with (
-        old.connect() as worker,
-        Ledger(target) as ledger,
-        Ledger(target, lock_wait_ms=100) as impatient,
-    ):
-        ledger.reverse_capture("k", payment="p-2", fence=20)
-        ledger.capture("k", **ORDER, payment="p-3", amount=5, capture_id="a")
-        for refund_id in ({}, {"refund_id": "r"}):
-            with pytest.raises(IntegrityError, match="would exceed its capture"):
-                insert_old_booking(worker, "p-2", 1, "refund", **refund_id)
-            worker.rollback()
-        with pytest.raises(IntegrityError, match="have ids"):
-            insert_old_booking(worker, "p-3", 5, "capture")
-        worker.rollback()
-        assert not insert_old_booking(worker, "p-2", 1999, "capture")
-        assert insert_old_booking(worker, "p-1", 1000, refund_id="r")
-        assert insert_old_booking(worker, "p-4", 5, "capture")
-        with pytest.raises(OperationalError, match="lock"):
-            impatient.capture("k", **ORDER, payment="p-4", amount=5, capture_id="a")
 
 
 @BOTH_SCHEMAS
@@ -259,22 +233,32 @@ def test_append_only_role_can_book_and_reverse_after_the_owner_migrated(
 
     New tables must therefore get the privileges and schema of the `payments` table, whatever the owner's search path is.
     """
-    role = f"Worker-{secrets.token_hex(4)}"
-    execute(
-        old,
-        f"""CREATE ROLE "{role}" LOGIN PASSWORD 'test'; GRANT USAGE ON SCHEMA public TO "{role}";
-        GRANT SELECT, INSERT ON ALL TABLES IN SCHEMA public TO "{role}"; GRANT UPDATE ON fences TO "{role}";
-        GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO "{role}"; CREATE SCHEMA AUTHORIZATION CURRENT_USER""",
-    )
-    restricted = make_url(target).set(username=role, password="test")  # noqa: S106 - of this test's role
-    try:
+    with append_only_role(old, target) as restricted:
+        execute(old, "CREATE SCHEMA AUTHORIZATION CURRENT_USER")
         Ledger(target).close()
-        with Ledger(restricted.render_as_string(hide_password=False)) as ledger:
+        with Ledger(restricted) as ledger:
             ledger.capture("k", **ORDER, payment="p-2", amount=1999, reference="ch", exist_ok=True)
             ledger.reverse_capture("k", payment="p-2", fence=20)
             assert ledger.check_balanced().reversals == 1
-    finally:
-        execute(old, f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old", ["third"], indirect=True)
+@pytest.mark.parametrize("is_new", [True, False], ids=["created", "migrated"])
+def test_worker_of_the_previous_release_shares_a_ledger_without_triggers_and_keeps_its_rules(
+    old: Engine, target: str, checkout: Path, is_new: bool
+) -> None:
+    if is_new:
+        metadata.drop_all(old)
+    with Ledger(target) as ledger, append_only_role(old, target) as restricted:
+        ledger.capture("k", **ORDER, payment="shared", amount=100)
+        worker = subprocess.run(  # noqa: S603 - a fixed program
+            [sys.executable, "-c", PREVIOUS_WORKER, restricted],
+            env=os.environ | {"PYTHONPATH": str(checkout / "client")},
+            capture_output=True, text=True, timeout=120, check=False,
+        )  # fmt: skip
+        assert (worker.stdout, worker.stderr) == ("refused\n", "")
+        assert ledger.refundable("shared") == 40
 
 
 @pytest.mark.slow

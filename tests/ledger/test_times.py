@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import gzip
-import os
 import secrets
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
@@ -21,9 +18,7 @@ from holdfast.errors import Unsuitable
 from holdfast_ledger import AsyncLedger, Ledger, Payment
 from holdfast_ledger.migration import build_creation_script
 from holdfast_ledger.schema import payments, references, reversals
-from kit.archives import unpack
 from kit.mysql import BOTH, to_sqlalchemy_url
-from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -33,21 +28,6 @@ FIXTURES = ROOT / "tests" / "fixtures" / "ledger"
 ORDER: dict[str, Any] = {"customer": "größe", "amount": 5, "currency": "EUR", "fence": 20}
 NOON = datetime(2020, 1, 31, 12, tzinfo=UTC)
 POSTGRES = pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))
-OLD_WORKER = """
-import sys
-from holdfast_ledger import Ledger, Payment
-assert not hasattr(Payment, "booked_at")
-order = {"customer": "größe", "amount": 5, "currency": "EUR", "fence": 20}
-with Ledger(sys.argv[1]) as running:
-    running.capture("k", payment="before", **order)
-    print("open", flush=True)
-    input()
-    running.capture("k", payment="running", **order)
-    running.reverse_capture("k", payment="p-2", fence=20)
-with Ledger(sys.argv[1]) as restarted:
-    restarted.refund("k", payment="before", **order)
-    assert len(restarted.bookings()) == 6 and restarted.check_balanced().reversals == 1
-"""
 
 
 def on(*kinds: Any) -> pytest.MarkDecorator:
@@ -92,17 +72,6 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
     engine = create_engine(to_sqlalchemy_url(url))
     yield Site(kind, url, engine, server)
     engine.dispose()
-
-
-@pytest.fixture(scope="module")
-def old_client(external_programs: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    base = tmp_path_factory.mktemp("release")
-    command: list[Any] = ["git", "archive", "-o", base / "0.3.0.tar", "24f6d67d", "client"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False, timeout=120)  # noqa: S603 - a fixed command
-    if done.returncode:
-        cannot_run("older_releases", f"git lacks 0.3.0: {done.stderr.decode()}")
-    unpack(base / "0.3.0.tar", base)
-    return base / "client"
 
 
 def names(bookings: tuple[Payment, ...]) -> list[str]:
@@ -275,23 +244,15 @@ def test_ledger_of_0_4_opens_with_its_bookings_and_their_times(site: Site) -> No
         assert ledger.check_balanced().captures == 3
 
 
-def test_running_and_restarted_workers_of_0_3_get_times_after_the_migration(
-    site: Site, old_client: Path
-) -> None:
+def test_only_bookings_and_reversals_after_the_migration_have_times(site: Site) -> None:
     site.restore_old_ledger()
-    with subprocess.Popen(  # noqa: S603 - a fixed program
-        [sys.executable, "-c", OLD_WORKER, site.url],
-        env=os.environ | {"PYTHONPATH": str(old_client)}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-    ) as worker:  # fmt: skip
-        assert worker.stdout is not None
-        assert worker.stdout.readline() == "open\n"
-        start = datetime.now(UTC)
-        with Ledger(site.url) as ledger:
-            assert [each.booked_at for each in ledger.bookings()] == [None] * 4
-            worker.communicate("\n", timeout=120)
-            assert worker.returncode == 0
-            listed = ledger.bookings(since=NOON)
-    assert names(listed) == ["capture running", "refund before", "capture p-2"]
+    start = datetime.now(UTC)
+    with Ledger(site.url) as ledger:
+        assert [each.booked_at for each in ledger.bookings()] == [None] * 3
+        ledger.capture("k", **ORDER, payment="new")
+        ledger.reverse_capture("k", payment="p-2", fence=20)
+        listed = ledger.bookings(since=NOON)
+    assert names(listed) == ["capture new", "capture p-2"]
     assert all(is_recent(each.reversed_at or each.booked_at, start) for each in listed)
 
 
