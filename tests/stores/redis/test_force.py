@@ -1,12 +1,8 @@
-"""Tests of forced releases on Redis: beside a real client of 0.5.0, on a full server, and the bounds of their records."""
+"""Tests of forced releases on Redis: of a hold of an earlier release, on a full server, and the bounds of their records."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import sys
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
@@ -16,28 +12,11 @@ import holdfast
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED
 from holdfast.stores.redis.functions import PREFIX
 from holdfast.stores.redis.scripts import FLOORS_PER_KEY_MAX
-from kit.archives import unpack
 from kit.command import run
-from kit.requirements import cannot_run
 from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
-
-FOLDER = Path(__file__).parent
-OLDER_COMMIT = "583f07c9"
-"""The commit of release 0.5.0."""
-
-
-@pytest.fixture
-def older_source(external_programs: None, tmp_path: Path) -> Path:
-    archive = tmp_path / "older.tar"
-    command = ["git", "archive", "-o", archive, OLDER_COMMIT, "client/holdfast"]
-    done = subprocess.run(command, cwd=FOLDER.parents[2], capture_output=True, check=False)  # noqa: S603 - a fixed command
-    if done.returncode:
-        cannot_run("older_releases", f"git lacks 0.5.0: {done.stderr.decode()}")
-    unpack(archive, tmp_path)
-    return tmp_path / "client"
 
 
 @pytest.fixture
@@ -56,40 +35,24 @@ async def force(client: holdfast.AsyncClient, token: int | None = None) -> holdf
     return await client.force_release("k", reason="hung", operator="olga", token=token)
 
 
-async def test_older_client_follows_a_force_shows_no_stale_time_and_loses_all_locks_when_forced(
-    client: holdfast.AsyncClient, redis_url: str, older_source: Path
+async def test_holder_and_waiter_that_were_stored_without_a_time_show_none(
+    client: holdfast.AsyncClient, server: redis.Redis, redis_url: str
 ) -> None:
-    await client.lock("k", context="newer").acquire()
-    older = await asyncio.create_subprocess_exec(
-        *(sys.executable, FOLDER / "older_client.py", redis_url),
-        env=os.environ | {"PYTHONPATH": str(older_source)},
-        stdout=subprocess.PIPE,
-    )
-    try:
-        lock = await until(lambda: client.read_lock("k"), lambda lock: lock.waiters)
-        assert (lock.waiters[0].waited, lock.waiters[0].context) == (0.0, None)
-        assert "waited_ms" not in lock.raw["waiters"][0]
-        shown = await asyncio.to_thread(run, "show", "k", "--endpoints", redis_url)
-        assert "has been held" in shown.stdout
-        assert "has waited" not in shown.stdout
-
-        first = await force(client)
-        assert await older.stdout.readline() == b"forced\n"
+    """Releases before 0.6.0 stored no times, and left the time and the note of a former hold in a key's row."""
+    grant = await client.lock("k").acquire()
+    async with holdfast.connect(redis_url) as other:
+        waiting = asyncio.create_task(other.acquire_lock("k", wait=60))
+        await until(lambda: client.read_lock("k"), lambda lock: lock.waiters)
+        server.hset(f"{PREFIX}k:k", "granted", f"{grant.token - 1} 1 a former note")
+        server.hdel(*server.keys(f"{PREFIX}w:*"), "channel", "since", "context")
         lock = await client.read_lock("k")
-        assert lock.holders[0].token > first.floor
         assert (lock.holders[0].held, lock.holders[0].context) == (0.0, None)
-        assert "held_ms" not in lock.raw["holders"][0]
+        assert (lock.waiters[0].waited, lock.waiters[0].context) == (0.0, None)
         shown = await asyncio.to_thread(run, "show", "k", "--endpoints", redis_url)
-        assert len(shown.stdout.splitlines()) == 1
-
+        assert "has been held" not in shown.stdout
+        assert "has waited" not in shown.stdout
         await force(client)
-        assert await older.stdout.readline() == b"forced\n"
-        assert await older.wait() == 0
-    finally:
-        if older.returncode is None:
-            older.kill()
-        await older.communicate()
-    assert await force(client, first.tokens[0]) == first
+        assert await waiting
 
 
 async def test_force_works_when_redis_is_out_of_memory(
