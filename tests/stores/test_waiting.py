@@ -162,7 +162,7 @@ async def test_waiter_polls_slowly_only_while_its_client_has_evidence_of_wakeups
 async def test_only_the_wakeup_that_ends_a_wait_counts_towards_slower_polls(
     waiters, is_woken_again
 ):
-    """A waiter for two keys is woken when the first is free. An earlier release frees the second without a wake-up."""
+    """A waiter for two keys is woken when the first is free. The wake-up for the second is lost."""
     for _ in range(waiting.WAKEUPS_BEFORE_TRUST):
         waiters.wakes.record.note_grant(was_woken=True)
     await waiters.start(1)

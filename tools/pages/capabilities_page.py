@@ -77,8 +77,6 @@ One that has died holds up those behind it until its lease ends. A new reader do
 For more than about a thousand of either, use a cluster. |
 | an exclusive request for a semaphore's key | It is refused with `conflict` while a permit is held. \
 If permits are only waited for, it queues. |
-| a role without DDL rights | `shared` and `semaphore` raise `Unsuitable` until the owner has \
-[extended the tables](../operations/upgrading.md#sql-stores). |
 """
 
 
@@ -96,8 +94,6 @@ One that has died can hold up those behind it until its lease ends. \
 A new reader does not wait for them, unless a writer or more than 100 readers wait. |
 | many holders | One script renews all shared holds of a client, and one forces all readers of a key. \
 Redis does nothing else meanwhile. For more than about a thousand of either, use a cluster. |
-| workers of 0.7.0 and older | They see one exclusive holder, named `(readers)` or `(semaphore)`, \
-and wait for it in the same queue. Their `force_release` ends all readers or permits of the key. |
 """
 
 
@@ -114,12 +110,6 @@ A key in doubt never expires. |
 After a crash, the age counts from the end of the lease. |
 | `resolve` | There is no history. The client logs the operator, the reason, the key, \
 and its results before and after at level INFO. |
-| a PostgreSQL role without DDL rights | Plain locks work. Without `holdfast_records`, `once` raises `Unsuitable`. \
-Without `holdfast_generations`, only `resolve(new_idempotency_key=True)` does, \
-but `once` does too if that table exists and the role may not use it. \
-The owner adds the tables with [`holdfast sql-schema`](../operations/postgresql.md#roles-and-grants). No restart is needed. |
-| roles without access to the records | They can take plain locks, and cannot damage a record. \
-But they do not see that a key is done or in doubt, so they are granted such keys. |
 """
 
 

@@ -152,18 +152,15 @@ def find_store_file(endpoints: str) -> Path | None:
 
 
 def require_existing_store(endpoints: str) -> None:
-    """Exit if `endpoints` names a SQL store that does not exist or lacks tables. Connecting would otherwise create them."""
+    """Exit if `endpoints` names a SQL store that does not exist or lacks tables. Connecting would create or migrate them."""
     if (file := find_store_file(endpoints)) is not None and not file.exists():
         fail(
             f"--endpoints: there is no file {file}; check the path (an absolute one has four slashes: sqlite:////var/locks.db)",
             exit_codes.USAGE,
         )
-    if (store := probe_store(endpoints)) and store.found and store.missing:
-        fail(
-            f"the store in {mask_passwords(endpoints)} lacks {', '.join(sorted(store.missing))}. Unless a restore is running, "
-            "records may be lost; the next lock, or `holdfast verification start`, creates empty tables",
-            exit_codes.FAILED,
-        )
+    store = probe_store(endpoints)
+    if store and store.found and (lack := store.describe_missing(mask_passwords(endpoints))):
+        fail(lack, exit_codes.FAILED)
     if store and not store.found:
         fail(
             f"--endpoints: there is no store in {mask_passwords(endpoints)}; check the address, or create the store with "

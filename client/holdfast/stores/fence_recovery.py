@@ -31,7 +31,7 @@ def fence_from_clock(wall_ms: int) -> int:
 
 
 FOLLOWS_CLOCK_FROM: Final = fence_from_clock(1_577_836_800_000)
-"""The token (the clock value of 2020) from which a counter follows the clock. Lower counters are from older versions."""
+"""The token (the clock value of 2020) from which a counter follows the clock. A lower counter is stored data of 0.1.0."""
 
 
 def next_fence(last: int, wall_ms: int, floor: int = 0) -> int:

@@ -384,15 +384,15 @@ def test_missing_column_is_reported_as_such(url):
 def test_only_the_check_after_a_loss_may_outlast_the_statement_timeout(postgres_url, monkeypatch):
     seen, read = [], inspection.read_highest_stored_token
 
-    def note_timeout(connection, **named):
+    def note_timeout(connection):
         seen.append(connection.exec_driver_sql("SHOW statement_timeout").scalar_one())
-        return read(connection, **named)
+        return read(connection)
 
     monkeypatch.setattr(inspection, "read_highest_stored_token", note_timeout)
     assert pay(postgres_url)
     execute(postgres_url, "TRUNCATE holdfast_records")
     database = Database(parse_store_address(postgres_url))
-    database.transact(partial(note_timeout, has_records=True))
+    database.transact(note_timeout)
     database.engine.dispose()
     assert seen == ["1h", "5s"]
 

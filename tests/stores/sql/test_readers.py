@@ -18,7 +18,7 @@ HARMS = {
     "doubt_of_an_earlier_release": [
         "UPDATE holdfast_records SET result = NULL, recovering = NULL WHERE expires_ms IS NULL"
     ],
-    "tables_of_an_earlier_release": [
+    "records_dropped": [
         "DROP TABLE holdfast_records",
         "DROP TABLE holdfast_generations",
     ],
@@ -68,7 +68,7 @@ def test_reading_commands_change_nothing(url, harm):
     leave_doubt(url)
     execute(url, *HARMS[harm])
     before = read_everything(url)
-    lacks_tables = harm == "locks_dropped" or (harm.startswith("tables") and "mysql" in url)
+    lacks_tables = harm.endswith("_dropped")
     for result in run_reads(url):
         assert (result.exit_code, "lacks holdfast_" in result.stderr) == (lacks_tables,) * 2
     assert read_everything(url) == before
@@ -76,7 +76,10 @@ def test_reading_commands_change_nothing(url, harm):
 
 def test_client_reports_a_loss_but_records_it_only_with_its_first_write(url):
     leave_doubt(url)
-    execute(url, f"{'DROP TABLE' if 'sqlite' in url else 'TRUNCATE'} holdfast_records")
+    execute(
+        url, "DROP INDEX holdfast_records_tag" if "sqlite" in url else "TRUNCATE holdfast_records"
+    )
+    execute(url, "DELETE FROM holdfast_records")
     before = read_everything(url)
     with holdfast.connect_sync(url) as client:
         (period,) = client.verification_periods()

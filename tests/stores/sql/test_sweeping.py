@@ -218,7 +218,7 @@ def test_clearing_does_not_deadlock_with_the_close_of_the_former_holder(request,
         add_rows(sweeper, locks, rows, token=1, ended="released")
         sweeper.commit()
         free = obsolete_rows.select_unlocked(sweeper, locks.c.key, ["a", "b"], true())
-        closing = pool.submit(dialect.release_holds, closer, LIVE, None, has_records=True)
+        closing = pool.submit(dialect.release_holds, closer, LIVE, None)
         waits = text("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_current_waits'")
         block_until(lambda: int(sweeper.execute(waits).one()[1]) > 0)
         dialect.clear_former_holders(sweeper, free)
@@ -280,7 +280,6 @@ def test_idle_store_passes_over_its_lock_rows_only_after_a_grant_or_a_long_time(
 @only_sqlite
 def test_failing_pass_warns_once_per_interval_and_does_not_stop_the_others(connection, caplog):
     add_ended_holds(connection, range(1, 41))
-    connection.info.update(get_dialect(connection).read_access(connection))
     tables.generations.drop(connection)
     time = VirtualTime()
     sweeper = create_sweeper(connection, VirtualClock(time))

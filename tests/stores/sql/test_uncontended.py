@@ -295,19 +295,6 @@ def test_no_commit_is_sent_to_a_connection_that_the_server_has_closed(database):
         database.transact(acquire_after_close)
 
 
-@on_postgres
-def test_free_key_in_tables_of_an_earlier_release_is_not_treated_as_contended(database):
-    """That would cost a number in the queue, and a further round trip."""
-
-    def draw_number(connection):
-        return pipeline.first_value(database.dialect.send_number_draw(connection))
-
-    database.transact(lambda it: it.exec_driver_sql("ALTER TABLE holdfast_locks DROP hold_details"))
-    before = database.transact(draw_number)
-    assert database.transact(FirstTries(database, None).acquire, replace(REQUEST, wait_ms=5)).token
-    assert database.transact(draw_number) == before + 1
-
-
 def race(database, first, second, *arguments):
     """Begin the transaction `first`, commit it once `second` waits for it, and return the result of `second`."""
     blocked = sa.text(

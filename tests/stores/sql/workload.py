@@ -29,7 +29,6 @@ class Workload:
         self._request_ids = itertools.count(1)
         self._numbers = itertools.count()
         self.call(session_calls.open_session, SESSION, HOUR_MS, None)
-        database.extend_tables()
 
     def call(self, work, *arguments):
         return self._database.transact(work, *arguments, keeps_connection=True)

@@ -150,7 +150,7 @@ async def _diagnose_store(endpoints: str) -> _Diagnosis:
     findings.insert(0, Finding("answers", "ok", (), "the store responded"))
     if (store := probe_store(endpoints)) and "holdfast_origin" in store.found:
         seen = "the procedure holdfast_origin of release 0.3.0 can break `mysqldump --routines`, restores and DROP USER"
-        advice = "once no worker of that release is left, run: DROP PROCEDURE holdfast_origin"
+        advice = "no supported release uses it, so run: DROP PROCEDURE holdfast_origin"
         findings.append(Finding("procedure", "warning", (), seen, advice))
     if open_keys is not None:
         findings.append(doubts.build_finding(open_keys, reconciling))

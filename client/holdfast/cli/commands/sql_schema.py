@@ -40,7 +40,8 @@ def _check_schema(
 def sql_schema(schema: str | None, roles: tuple[str, ...], ledger: bool, mysql: bool) -> None:
     """Print the SQL that creates Holdfast's tables, for workers that may not create tables.
 
-    Run it as the owner of the schema. It keeps existing tables and their rows, so it can be run again to add a role.
+    Run it as the owner of the schema. It keeps existing tables and their rows, so it can be run again to add a role, or to
+    migrate the lock tables of an earlier release.
 
     \b
       holdfast sql-schema --schema holdfast --role worker | psql -v ON_ERROR_STOP=1 shop

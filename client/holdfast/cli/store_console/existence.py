@@ -51,6 +51,5 @@ class ExistenceCheck:
             found = self._database.list_objects()
         if not found:
             return f"there is no store in {name}; check the address, or take a first lock there"
-        if missing := self._database.dialect.required_tables - found:
-            return f"the store in {name} lacks {', '.join(sorted(missing))}; unless a restore is running, records may be lost"
-        return None
+        missing = self._database.dialect.required_objects - found
+        return presence.Presence(found, missing).describe_missing(name)

@@ -16,7 +16,7 @@ functions and under `TYPE_CHECKING`. `lint-imports` and tests/client/test_import
 | `rows/` | the reading and writing of each table, inside a transaction |
 | `dialect/` | what a database must provide |
 | `losses/` | the evidence of lost data: the marker, witnesses and scans |
-| `schema/` | the tables, their creation, and the statements that all databases share |
+| `schema/` | the tables, their creation and migration, and the statements that all databases share |
 | `connections/` | deadlines, pipelines and the drivers' errors, without knowledge of any table |
 
 The ledger may use any module that does not lead to `schema/tables.py`. So that it can, no `__init__.py` here imports a module.
@@ -24,6 +24,6 @@ The ledger may use any module that does not lead to `schema/tables.py`. So that 
 docs/internals/sql-store.md explains the design. Two mistakes are possible in every part:
 * A branch on the kind of database scatters that database over the store, and the next database silently takes one of the
   branches. Add a method to `Dialect` instead, and override it in the database's folder.
-* A new column, table or stored value can break the workers of older releases, which share the tables, and roles that may not run
-  DDL. `schema/tables.py` says what to do.
+* A new column, table or stored value can break the workers of the previous release, which share the tables. And the rows of every
+  release must stay readable. `schema/tables.py` says what to do.
 """

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, TypeVarTuple
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.calls import acquires, endings
-from holdfast.stores.sql.dialect.fast_path import has_current_tables
 from holdfast.stores.sql.runner.batches import run_batch
 from holdfast.stores.sql.runner.database import Database, DiskFull
 from holdfast.table.outcomes import Granted
@@ -56,9 +55,7 @@ class FirstTries:
             if granted is not None:
                 return granted
             is_contended = True
-        # On the tables of an earlier release, the fast path declines free keys too.
-        expects_wait = is_contended and has_current_tables(connection)
-        outcome = acquires.acquire(connection, request, True, is_contended=expects_wait)
+        outcome = acquires.acquire(connection, request, True, is_contended=is_contended)
         if not isinstance(outcome, Granted):
             self._contended_keys = request.keys
         elif is_contended:

@@ -18,7 +18,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple, get_args
 
 from holdfast.connection.transport import NotSent
-from holdfast.errors import Unsuitable
 from holdfast.protocol import bodies, views
 from holdfast.protocol.operations import parse_closed_keys_request
 from holdfast.protocol.record_calls import parse_records_request
@@ -194,9 +193,7 @@ class SqlStore(Store):
         return granted
 
     def _poll(self, request: StoreAcquireRequest, first: bool) -> PollResult | Refusal:
-        if first and request.mode == "shared":
-            return self._begin_shared_acquire(request)
-        if first and self._wakes.find_event(request) is None:
+        if first and request.mode != "shared" and self._wakes.find_event(request) is None:
             return self._transact(self._first_tries.acquire, request, keeps_connection=True)
         return self._transact(acquires.acquire, request, first, keeps_connection=True)
 
@@ -207,16 +204,6 @@ class SqlStore(Store):
             polls.read_state_if_blocked, request, number, read_only=True, keeps_connection=True
         )
         return state or self._poll(request, first=False)
-
-    def _begin_shared_acquire(self, request: StoreAcquireRequest) -> PollResult | Refusal:
-        """Extend the tables if necessary, and run the first transaction of a shared acquire."""
-        acquire = partial(self._transact, acquires.acquire, request, True, keeps_connection=True)
-        self._database.extend_tables()
-        try:
-            return acquire()
-        except Unsuitable:  # it may have just noticed that an older dump was restored
-            self._database.extend_tables()
-            return acquire()
 
     async def release(self, operation: Release) -> None:
         if type(operation) is Release:
@@ -292,7 +279,7 @@ class SqlStore(Store):
             try:
                 await self._write_txn(obsolete_rows.date_doubts, undated)
             except sweeping.FAILURES as error:
-                log.info("could not date the doubts of earlier releases: %s", error)
+                log.info("could not date the doubts that were stored without a time: %s", error)
         if listing.unmarked or len(listing.ripe) >= listings.RIPE_ROWS_MIN:
             if self._marking is None or self._marking.done():
                 self._marking = self._work.submit(partial(self._update_marks, listing))

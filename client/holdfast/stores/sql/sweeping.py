@@ -59,7 +59,7 @@ PAUSE_MS: Final = 100
 CLAIM_MS: Final = 10_000
 """How long others leave a batch to the client that has claimed it. A batch that runs twice does no harm."""
 HOLD_OFF_MS: Final = 3_600_000
-"""How far `swept_ms` is ahead of the next batch. Earlier releases start their unbounded sweep only once it is in the past."""
+"""How far `swept_ms` is ahead of the next batch. The offset is part of the stored format, which every client must read alike."""
 WARN_EVERY_SECONDS: Final = 600
 """The shortest time between two warnings of one client about a failing sweep."""
 SAMPLES_RETAINED: Final = 200

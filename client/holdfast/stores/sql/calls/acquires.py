@@ -41,11 +41,9 @@ from holdfast.stores.sql.rows import (
     outcomes,
     shares,
 )
-from holdfast.stores.sql.rows.access import can_use, require_sharing, require_table
 from holdfast.stores.sql.rows.details import HoldDetails, WaitDetails, encode_details
 from holdfast.stores.sql.rows.key_rows import notify_waiters, require_live_session
 from holdfast.stores.sql.rows.periods import decode_periods
-from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.statements import (
     COUNT_WAITERS_AHEAD,
     ENQUEUE,
@@ -89,11 +87,7 @@ class _KeyReads:
         if is_contended:
             if request.wait_ms > 0:
                 self.number = dialect.send_number_draw(connection)
-        elif (
-            first
-            and can_use(connection, tables.records)
-            and can_use(connection, tables.generations)
-        ):
+        elif first:
             self.drawn = list(dialect.send_early_token_draw(connection, keys))
         if not self.drawn:
             self.waiters = send(connection, COUNT_WAITERS_AHEAD, _name_waiter(request))
@@ -143,10 +137,6 @@ def acquire(
     `first` marks a new call from the client, which may extend the wait, as opposed to a poll. `is_contended` says that the keys
     are probably in use, which changes only the order of the queries.
     """
-    if request.attempt is not None:
-        require_table(connection, tables.records)
-    if request.mode == "shared":
-        require_sharing(connection)
     reads = _KeyReads(connection, request, first, is_contended)
     known = require_live_session(first_row(reads.stored))
     replayed = _replay_if_decided(connection, request, known)

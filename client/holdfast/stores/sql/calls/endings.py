@@ -28,11 +28,9 @@ from holdfast.stores.sql.rows import (
     outcomes,
     shares,
 )
-from holdfast.stores.sql.rows.access import can_use, require_table
 from holdfast.stores.sql.rows.key_rows import notify_waiters, require_live_session
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.schema.statements import LOCK_HOLD
-from holdfast.stores.sql.schema.tables import records
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
 from holdfast.table.once.attempts import check_mark_fits
@@ -64,11 +62,11 @@ def release_hold(
 ) -> None:
     """Release a hold. A retry succeeds without effect."""
     if outcome is None:
-        dialect, has_records = get_dialect(connection), bool(can_use(connection, records))
-        if has_records and (keys := dialect.release_plain_hold(connection, session, token)):
+        dialect = get_dialect(connection)
+        if keys := dialect.release_plain_hold(connection, session, token):
             connection.info[key_rows.CHANGED_KEYS] = keys
             return
-        if freed := dialect.release_holds(connection, session, token, has_records=has_records):
+        if freed := dialect.release_holds(connection, session, token):
             attempts.end_attempts_without_outcome(connection, freed)
             notify_waiters(connection, [each.key for each in freed])
             return
@@ -154,7 +152,6 @@ def complete_hold(
     connection: Connection, session: str, token: int, done: DoneResult, named: Sequence[str] | None
 ) -> int:
     """End a hold, close its named keys as done, and return the milliseconds of retention left."""
-    require_table(connection, records)
     keys, holder, attempt = _lock_hold(connection, session, token)
     if not keys:
         _refuse_shared_hold(connection, session, token)
@@ -203,7 +200,6 @@ def resolve_closed_key(
     `condition` is the request if it names a recorded outcome. None is also returned if the key is not as it expects.
     A stored result gets a new token, so that a second operator who still has the old token cannot reopen finished work.
     """
-    require_table(connection, records)
     rows = key_rows.create_and_lock_rows(connection, [key])
     _, _, free, found = attempts.read_locked_keys(connection, rows)
     record = found[key].closure if key in found else None

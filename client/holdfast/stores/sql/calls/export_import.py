@@ -19,7 +19,6 @@ from holdfast.stores.sql.calls import loss_checks
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import attempts, generations, key_rows, once_rows, periods
-from holdfast.stores.sql.rows.access import has_table, require_table
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
@@ -54,11 +53,7 @@ def export_records(connection: Connection, query: RecordsQuery) -> RecordPageVie
     """Return one page of `once` records for export. `query.limit` bounds the keys examined, so a page may have fewer records."""
     _begin_transfer(connection)
     floor = 0 if query.after else loss_checks.read_token_ceiling(connection)
-    if not has_table(connection, tables.records):
-        return RecordPageView([], None, floor)
-    renewed = []
-    if has_table(connection, tables.generations):
-        renewed = _list_keys(connection, tables.generations, query)
+    renewed = _list_keys(connection, tables.generations, query)
     listed = sorted({*_list_keys(connection, tables.records, query), *renewed})
     keys = listed[: query.limit]
     found = once_rows.read_records(connection, keys) if keys else {}
@@ -85,7 +80,6 @@ def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> lis
 
 def import_records(connection: Connection, operation: ImportRecords) -> Imported:
     """Import `once` records from another store, raise the token counter above that store's, and start a verification period."""
-    require_table(connection, tables.records)
     _begin_transfer(connection)
     floor = max([operation.floor, *[each.generation or 0 for each in operation.records]])
     if denied := get_dialect(connection).raise_token_floor(connection, floor):

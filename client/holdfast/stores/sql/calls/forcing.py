@@ -15,7 +15,6 @@ from sqlalchemy import select
 from holdfast.stores.base import not_held_refusal
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import attempts, forces, groups, key_rows, once_rows, shares
-from holdfast.stores.sql.rows.access import require_sharing
 from holdfast.stores.sql.schema.tables import locks
 from holdfast.table.outcomes import ForceReleased, Previous
 
@@ -74,8 +73,6 @@ def _select_holds(connection: Connection, operation: ForceRelease) -> list[_Hold
     row = connection.execute(lasting.where(locks.c.key == operation.key)).first()
     if row is None:
         return []
-    if groups.is_held_by_group(row):
-        require_sharing(connection)
     group = groups.read_groups(connection, [row]).get(row.key)
     if group is not None:
         return _select_shared_holds(connection, group, operation.token)

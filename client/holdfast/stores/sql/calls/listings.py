@@ -16,7 +16,6 @@ from holdfast.stores.sql.calls.obsolete_rows import Found
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import due_marks, due_rows, once_codec, once_rows
-from holdfast.stores.sql.rows.access import has_table
 from holdfast.stores.sql.schema.tables import records
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.open_keys import GROUPS_BY_FILTER, classify_open_key
@@ -44,7 +43,7 @@ class Listing:
     Attributes:
         closed: The keys of the page.
         following: The cursor of the next page, or None at the end.
-        unmarked: The keys whose rows an earlier release has written, without a due mark.
+        unmarked: The keys whose rows have no due mark, because they are stored data of a release before 0.4.0.
         ripe: The keys whose mark is a check time that has come.
         lacks_index: Whether the page needed `holdfast_records_due`, which does not exist.
     """
@@ -72,8 +71,6 @@ def list_closed_keys(
 ) -> Listing:
     """Return a page of up to `limit` closed keys, in key order. `by` selects one state; `done` includes declined keys."""
     listing = Listing()
-    if not has_table(connection, records):
-        return listing
     if by in GROUPS_BY_FILTER:
         listing = _read_open_keys(connection, GROUPS_BY_FILTER[by], prefix, after or "", limit + 1)
     elif by != "delay":

@@ -39,7 +39,6 @@ from holdfast.stores.sql.losses.markers import (
 )
 from holdfast.stores.sql.losses.witnesses import Witness, Witnesses
 from holdfast.stores.sql.rows import periods, reserved_rows
-from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.server_trace import read_server_trace, replace_last_server
 from holdfast.stores.sql.schema import tables
 from holdfast.table.once import verification
@@ -266,8 +265,7 @@ def _find_step_back(found: _Findings, *, is_new: bool) -> Loss | None:
 
 
 def _find_highest_token(found: _Findings) -> int:
-    has_records = bool(can_use(found.connection, tables.records))
-    stored = inspection.read_highest_stored_token(found.connection, has_records=has_records)
+    stored = inspection.read_highest_stored_token(found.connection)
     return max(found.last_token, stored, *[each.token for each in found.witnesses])
 
 

@@ -16,7 +16,6 @@ from holdfast.stores.base import ENDED_SESSION_SECONDS
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import attempts, due_rows, forces, groups, key_rows, once_codec
-from holdfast.stores.sql.rows.access import can_share, can_use, has_table
 from holdfast.stores.sql.rows.generations import extend_generations
 from holdfast.stores.sql.rows.shares import HAS_LIVE_SESSION, delete_members, list_members
 from holdfast.stores.sql.schema.holder_codec import NAMES_GROUP, NO_FLAGS
@@ -158,26 +157,24 @@ def sample_tokens(connection: Connection, after: str, step: int) -> tuple[list[i
     return list(connection.execute(sampled).scalars()), last
 
 
-def _is_evictable(connection: Connection, batch: Batch) -> ColumnElement[bool]:
+def _is_evictable(batch: Batch) -> ColumnElement[bool]:
     # A deadline that has only just passed proves nothing, because a renewal may be about to commit.
     may_last = select(1).where(
         sessions.c.id == locks.c.session, sessions.c.ended.is_(None), ~_is_old_session(batch)
     )
     has_ended = or_(locks.c.ended.isnot(None), ~has_row(may_last))
     evictable = and_(locks.c.token <= batch.evicted_token, has_ended)
-    if not can_use(connection, records):
-        return evictable
     # The row of a key in doubt tells the operator how the attempt ended.
     record = select_by_index(select(1), records.c.key, locks.c.key)
     return and_(evictable, ~has_row(record.where(unindexed(records.c.expires_ms).is_(None))))
 
 
 def _find_ended_holds(connection: Connection, batch: Batch, after: str) -> Found:
-    return search(connection, locks.c.key, _is_evictable(connection, batch), after, batch.rows)
+    return search(connection, locks.c.key, _is_evictable(batch), after, batch.rows)
 
 
 def _delete_ended_holds(connection: Connection, batch: Batch, keys: list[str]) -> None:
-    _delete_unlocked(connection, locks.c.key, keys, _is_evictable(connection, batch))
+    _delete_unlocked(connection, locks.c.key, keys, _is_evictable(batch))
 
 
 # -- former holders
@@ -210,16 +207,12 @@ def _clear_former_holders(connection: Connection, batch: Batch, keys: list[str])
 
 
 def _find_groups_with_lost_members(connection: Connection, _batch: Batch, after: str) -> Found:
-    if not can_share(connection):
-        return Found([], None)
     is_lost = ~has_row(select(1).where(HAS_LIVE_SESSION))
     return search(connection, shares.c.group_id, is_lost, after, KEYS_PER_BATCH)
 
 
 def _remove_lost_members(connection: Connection, _batch: Batch, group_ids: list[str]) -> None:
-    """Remove the members whose session is over, and all members of a group whose key an earlier release has taken over."""
-    if not can_share(connection):  # the search needed only the right to read
-        return
+    """Remove the members whose session is over, and all members of a group that no longer holds its key."""
     keys = connection.scalars(
         select(shares.c.key).where(shares.c.group_id.in_(group_ids)).distinct()
     ).all()
@@ -297,8 +290,6 @@ _IS_UNDATED: Final = and_(records.c.result.is_(None), ~_IS_HELD)
 
 
 def _find_expired_results(connection: Connection, batch: Batch, _after: str) -> Found:
-    if not can_use(connection, records):
-        return Found([], None)
     expired = select(records.c.key).where(records.c.expires_ms <= batch.now_ms)
     query = expired.order_by(records.c.expires_ms).limit(batch.rows)
     keys = list(connection.execute(query).scalars())
@@ -314,8 +305,6 @@ def _search_unmarked(
     connection: Connection, condition: ColumnElement[bool], after: str, count: int
 ) -> Found:
     """Search `holdfast_records` for rows that cannot have a due mark. With the index, this skips all open keys that have one."""
-    if not can_use(connection, records):
-        return Found([], None)
     dialect, key, size = get_dialect(connection), records.c.key, due_rows.UNSORTED_ROWS_MAX
     keys = None
     if dialect.has_due_index(connection):
@@ -342,15 +331,16 @@ def _find_undated_doubts(connection: Connection, batch: Batch, after: str) -> Fo
 
 
 def date_doubts(connection: Connection, keys: list[str]) -> None:
-    """Record the current time as the start of the in-doubt state, for any of `keys` that an older version stored without a time."""
+    """Record the current time as the start of the in-doubt state, for any of `keys` that has none.
+
+    This reads stored data of 0.1.0, whose doubts have no time.
+    """
     undated = select_unlocked(connection, records.c.key, keys, _IS_UNDATED)
     details = once_codec.encode_age(read_clock_ms(connection))
     connection.execute(update(records).where(records.c.key.in_(undated)).values(result=details))
 
 
 def _find_expired_generations(connection: Connection, batch: Batch, _after: str) -> Found:
-    if not (can_use(connection, records) and has_table(connection, generations)):
-        return Found([], None)
     expired = select(generations.c.key).where(generations.c.expires_ms <= batch.now_ms)
     keys = list(connection.scalars(expired.limit(KEYS_PER_BATCH)))
     return Found(keys, "" if len(keys) == KEYS_PER_BATCH else None)

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Select, and_, bindparam, case, false, func, select
+from sqlalchemy import Select, and_, bindparam, case, func, select
 
 from holdfast.stores.sql.connections.pipeline import ensure_transaction, send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import groups, once_rows
-from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.schema.holder_codec import NAMES_GROUP
 from holdfast.stores.sql.schema.lookups import select_by_index
 from holdfast.stores.sql.schema.statements import (
@@ -28,7 +27,7 @@ from holdfast.stores.waiting import QueuedAcquireState
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sqlalchemy import ColumnElement, Connection, Row
+    from sqlalchemy import Connection, Row
 
     from holdfast.stores.base import StoreAcquireRequest
 
@@ -46,35 +45,22 @@ _LEASE_LEFT_MS: Final = (
     .correlate(queue)
     .scalar_subquery()
 )
-
-
-def _build_state_query(has_record: ColumnElement[Any]) -> Select[Any]:
-    own_end_ms = func.min(case((_IS_OWN, queue.c.deadline_ms)))
-    first_end_ms = func.min(case((queue.c.number < _NUMBER, WAIT_ENDS_MS)))
-    return (
-        select(
-            func.count().label("place"),
-            (own_end_ms - now_ms()).label("wait_left_ms"),
-            (first_end_ms - now_ms()).label("ahead_left_ms"),
-            _LEASE_LEFT_MS.label("lease_left_ms"),
-            has_record.label("has_record"),
-        )
-        .select_from(LIVE_WAITERS)
-        .where(queue.c.key.in_(SOME_KEYS), WAITER_NUMBER <= _NUMBER)
-        .group_by(queue.c.key)
+_OWN_END_MS: Final = func.min(case((_IS_OWN, queue.c.deadline_ms)))
+_FIRST_END_MS: Final = func.min(case((queue.c.number < _NUMBER, WAIT_ENDS_MS)))
+_HAS_RECORD: Final = select_by_index(select(1), records.c.key, queue.c.key).scalar_subquery()
+_READ_STATE: Final[Select[Any]] = (
+    select(
+        func.count().label("place"),
+        (_OWN_END_MS - now_ms()).label("wait_left_ms"),
+        (_FIRST_END_MS - now_ms()).label("ahead_left_ms"),
+        _LEASE_LEFT_MS.label("lease_left_ms"),
+        _HAS_RECORD.label("has_record"),
     )
-
-
-_READ_STATE: Final = {
-    True: _build_state_query(
-        select_by_index(select(1), records.c.key, queue.c.key).scalar_subquery()
-    ),
-    False: _build_state_query(false()),
-}
-"""The query for a waiter's state on each of its keys, by the access to `holdfast_records`.
-
-A time is null if there is no such waiter or holder.
-"""
+    .select_from(LIVE_WAITERS)
+    .where(queue.c.key.in_(SOME_KEYS), WAITER_NUMBER <= _NUMBER)
+    .group_by(queue.c.key)
+)
+"""The query for a waiter's state on each of its keys. A time is null if there is no such waiter or holder."""
 
 _READ_HOLDERS: Final = (
     select(
@@ -93,8 +79,7 @@ def read_state_if_blocked(
 ) -> QueuedAcquireState | None:
     """Return the state of the waiter `number` if it is certainly still blocked, or None if `acquires.acquire` must decide."""
     waiter = {"some_keys": request.keys, "a_session": request.session, "a_number": number}
-    query = _READ_STATE[bool(can_use(connection, records))]
-    keys = get_dialect(connection).read_alone(connection, query, waiter)
+    keys = get_dialect(connection).read_alone(connection, _READ_STATE, waiter)
     wait_left_ms = min((each.wait_left_ms or 0 for each in keys), default=0)
     if wait_left_ms <= 0:
         return None

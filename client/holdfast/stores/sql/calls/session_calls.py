@@ -3,9 +3,8 @@
 Invariant: a session ends once. A renewal and an end of the same session lock its row, so the second one sees what the first has
 committed.
 
-Whatever extends a session's lease must first raise the deadlines of its groups, with `renew_groups`. Workers of older releases
-read only a group's deadline, and would otherwise take a key from a live reader (`rows/groups.py`).
-tests/upgrade/test_older_sql_workers.py runs such workers.
+Whatever extends a session's lease must first raise the deadlines of its groups, with `renew_groups`. A writer that sees no
+members reads only a group's deadline, and would otherwise take a key from a live reader (`rows/groups.py`).
 """
 
 from __future__ import annotations
@@ -18,11 +17,10 @@ from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import groups, key_rows, shares
-from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.attempts import end_attempts_without_outcome
 from holdfast.stores.sql.rows.key_rows import SessionOverdue, notify_waiters, require_live_session
 from holdfast.stores.sql.schema.statements import IS_SESSION_ALIVE, LOCK_SESSION, SELECT_SESSION
-from holdfast.stores.sql.schema.tables import locks, now_ms, queue, records, requests, sessions
+from holdfast.stores.sql.schema.tables import locks, now_ms, queue, requests, sessions
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -71,7 +69,7 @@ def renew_session(connection: Connection, session: str) -> Renewal:
     The session is renewed last, and only if its old lease still lasts. That proves that none of its groups has run out:
 
         time 0   a renewal finds its session alive, and its process is paused
-        time 1   the deadline of its group passes; a writer of release 0.5.0 ends the group, and takes the key
+        time 1   the deadline of its group passes; a writer that sees no members ends the group, and takes the key
         time 2   the renewal goes on, and must fail
     """
     send(connection, LOCK_SESSION, {"a_session": session})
@@ -111,10 +109,7 @@ def close_session(connection: Connection, session: str) -> list[int]:
     """Close a session, remove its waiters, and return the tokens that were released."""
     memberships = shares.list_memberships(connection, session)
     locked_rows = _lock_keys_of_member(connection, session, memberships)
-    has_records = bool(can_use(connection, records))
-    freed = get_dialect(connection).release_holds(
-        connection, session, None, has_records=has_records
-    )
+    freed = get_dialect(connection).release_holds(connection, session, None)
     end_attempts_without_outcome(connection, freed)
     if left := connection.scalars(select(queue.c.key).where(queue.c.session == session)).all():
         connection.execute(delete(queue).where(queue.c.session == session))

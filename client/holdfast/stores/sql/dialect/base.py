@@ -58,7 +58,7 @@ class Dialect(ABC):
     * connections: `open_engine`, `waits_in_c`
     * rows: `build_upsert`, `lock_many_rows`
     * counters: `send_token_draw`, `draw_tokens`, `send_number_draw`, `read_last_token`, `raise_token_floor`
-    * tables: `prepare_tables`, `extend_tables`, `read_access`, `has_due_index`, `add_due_index`
+    * tables: `list_objects`, `migrate_tables`, `prepare_tables`, `has_due_index`, `add_due_index`
     * signs of lost data: `watch`, `identify_store`, `list_losses`
 
     The other methods have defaults. Those that run SQL assume RETURNING, so check them against the new database.
@@ -84,8 +84,10 @@ class Dialect(ABC):
     """Whether a new row can be locked before queries see the commit that has inserted it (`key_rows.require_locked_rows`)."""
     row_writer: ClassVar[sa.ColumnElement[Any]] = sa.null()
     """The SQL expression for the transaction that wrote a row, if the database tells."""
-    required_tables: ClassVar[frozenset[str]] = frozenset(metadata.tables)
-    """The tables without which nothing can be read."""
+    required_objects: ClassVar[frozenset[str]] = frozenset(metadata.tables).union(
+        migration.ADDITIONS
+    )
+    """The names in `list_objects` without which the store cannot be read."""
     loss_of_new_store: ClassVar[Loss | None] = None
     """The precaution for a new store, if it looks the same as one whose tables were dropped."""
 
@@ -154,10 +156,8 @@ class Dialect(ABC):
 
     def send_row_locks(self, connection: Connection, keys: Sequence[str]) -> Rows:
         """Create or lock the `holdfast_locks` rows of `keys`, in key order, and return the rows."""
-        has_details = statements.has_details(connection)
-        columns = statements.LOCK_COLUMNS[has_details]
         locking = self._build_once(
-            (len(keys), has_details), lambda: self._build_row_locks(len(keys)).returning(*columns)
+            len(keys), lambda: self._build_row_locks(len(keys)).returning(*locks.c)
         )
         return send(connection, locking, {f"key_{at}": key for at, key in enumerate(sorted(keys))})
 
@@ -168,7 +168,7 @@ class Dialect(ABC):
 
     @abstractmethod
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
-        """Create or lock, and return, the `holdfast_locks` rows of any number of sorted keys, without their details."""
+        """Create or lock, and return, the `holdfast_locks` rows of any number of sorted keys."""
 
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
         """Build the SQL condition `column IN keys` in the form that is fastest for thousands of keys on this database."""
@@ -204,13 +204,11 @@ class Dialect(ABC):
         return {(int(each.token), each.key) for each in connection.execute(lasting)}
 
     def release_holds(
-        self, connection: Connection, session: str, token: int | None, *, has_records: bool
+        self, connection: Connection, session: str, token: int | None
     ) -> list[Row[Any]]:
         """Release the hold `token`, or all holds, if `session` is alive. Return each row's new `key`, `token` and `session`."""
-        updates = statements.RELEASE_ALL_HOLDS if token is None else statements.RELEASE_ONE_HOLD
-        return list(
-            send(connection, updates[has_records], {"a_session": session, "a_token": token})
-        )
+        release = statements.RELEASE_ALL_HOLDS if token is None else statements.RELEASE_ONE_HOLD
+        return list(send(connection, release, {"a_session": session, "a_token": token}))
 
     def release_plain_hold(self, connection: Connection, session: str, token: int) -> list[str]:
         """Release a hold that is not a `once` attempt, and notify its waiters. This may commit the transaction.
@@ -294,7 +292,24 @@ class Dialect(ABC):
         """Return True if this client may go on to create tables, or wait for the client that does so and return False."""
         return True
 
-    list_objects = staticmethod(migration.list_objects)
+    @abstractmethod
+    def list_objects(self, connection: Connection) -> frozenset[str]:
+        """Return the names of the store's tables and other objects that exist, and that of the column `hold_details` if it does."""
+
+    @abstractmethod
+    def migrate_tables(self, connection: Connection, missing: Collection[str]) -> None:
+        """Add the column `hold_details` and the table `holdfast_shares` if they are `missing` (`schema/migration.py`).
+
+        Raises:
+            Unsuitable: The role may not do that. The message has the statements that add all that is `missing`.
+            Refusal: Another client is migrating, or a long transaction is in the way. A later try can succeed.
+        """
+
+    def require_privileges(self, connection: Connection, placement: Placement | None) -> None:
+        """Raise `Unsuitable` if the role may not write one of `migration.ADDED_TABLES`, which may be newer than its grants.
+
+        Without this check, such a role could get a lock that it then cannot renew.
+        """
 
     def are_tables_ready(self, connection: Connection) -> bool:
         """Return whether the tables are complete and current. If False, `prepare_tables` runs."""
@@ -311,14 +326,6 @@ class Dialect(ABC):
     @abstractmethod
     def add_due_index(self, connection: Connection) -> str | None:
         """Add `holdfast_records_due` if that disturbs no worker, or else return the remedy. `connection` has no transaction."""
-
-    @abstractmethod
-    def extend_tables(self, connection: Connection) -> None:
-        """Add the missing `tables.EXTENSIONS`, without holding up other clients for long."""
-
-    @abstractmethod
-    def read_access(self, connection: Connection) -> dict[str, bool | None]:
-        """Return, by name, whether the role may use each of `tables.ADDED_TABLES` and `tables.EXTENSIONS`; None means missing."""
 
     def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
         """Return the message, with its remedy, if a statement has failed for a lack of privileges or the like."""

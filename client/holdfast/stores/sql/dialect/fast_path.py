@@ -9,8 +9,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar
 
 from holdfast.stores.base import REQUESTS_REMEMBERED_MAX, StoreAcquireRequest
-from holdfast.stores.sql.schema.statements import has_details
-from holdfast.stores.sql.schema.tables import records
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -57,8 +55,3 @@ def is_plain_request(request: StoreAcquireRequest) -> bool:
     )
     has_room = request.request_id - request.settled <= REQUESTS_REMEMBERED_MAX
     return request == known and has_room
-
-
-def has_current_tables(connection: Connection) -> bool:
-    """Return whether the role could use `holdfast_records` and `hold_details` at the last check of the tables."""
-    return has_details(connection) and bool(connection.info[records.name])

@@ -34,10 +34,7 @@ def describe_lost_records(connection: Connection, *is_older: sa.ColumnElement[bo
     return RECORDS_LOST._replace(renewable_until_ms=0) if are_kept else RECORDS_LOST
 
 
-def read_highest_stored_token(connection: Connection, *, has_records: bool) -> int:
+def read_highest_stored_token(connection: Connection) -> int:
     """Return the highest fencing token in any row. Logical replication copies rows but not sequences, so the counter may lag."""
-    queries = (
-        sa.select(sa.func.max(each.c.token))
-        for each in ((locks, records) if has_records else (locks,))
-    )
+    queries = (sa.select(sa.func.max(each.c.token)) for each in (locks, records))
     return max(connection.scalar(each, execution_options=_SCAN) or 0 for each in queries)

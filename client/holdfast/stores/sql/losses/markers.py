@@ -3,8 +3,8 @@
 A store that no longer matches its marker was restored, copied or emptied, and may have lost records.
 `calls/loss_checks.py` acts on that.
 
-Reserved rows are in `holdfast_requests`. That needs no DDL, and earlier releases reach the rows of that table only through a
-session, so they neither list nor sweep them.
+Reserved rows are in `holdfast_requests`. Listings and the sweep reach the rows of that table only through a session, so they
+leave these alone.
 
 On PostgreSQL, the marker's stamp is the id of the transaction that wrote its row, with the path of `holdfast_records`. It changes
 if the row or its database is copied or replaced, and if that table is emptied, dropped or rewritten. Every grant compares the
@@ -103,8 +103,7 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
         loss_token: The token that was drawn when a loss was last found, or 0.
         loss_ms: The time at which a loss was last found. The row's column `number` repeats it, for `LAST_LOSS_MS`.
         is_loss_unlikely: Whether grants need no pause after that loss.
-        pause_ms: The time from which the pause counts, if that is before `loss_ms`. Release 0.3.0 ignores and drops it, except
-            on SQLite, where it compares the marker's text. So it is never set there.
+        pause_ms: The time from which the pause counts, if that is before `loss_ms`. It is never set on SQLite.
         records: The oid of `holdfast_records`, if that table exists. On SQLite and MySQL it is 1.
         records_file: The file number of `holdfast_records` (PostgreSQL), or its creation time (MySQL).
         records_path: The file path of `holdfast_records`, which contains the oid of the database (PostgreSQL), or

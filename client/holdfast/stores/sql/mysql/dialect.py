@@ -69,10 +69,7 @@ _INSERT_TOKEN: Final = sa.insert(token_rows).values([_LIFT, {"token": sa.null(),
 _READ_NUMBER: Final = sa.select(_DRAWN)
 _READ_TOKEN: Final = sa.select(_DRAWN, markers.STORED_PERIODS)
 _READ_TOKEN_IF_UNUSED: Final = _READ_TOKEN.where(statements.ARE_KEYS_UNUSED)
-_READ_KEY_ROWS: Final = {
-    has_details: sa.select(*columns).where(locks.c.key.in_(statements.SOME_KEYS))
-    for has_details, columns in statements.LOCK_COLUMNS.items()
-}
+_READ_KEY_ROWS: Final = sa.select(locks).where(locks.c.key.in_(statements.SOME_KEYS))
 _SETTINGS: Final = sa.text(
     f"SELECT {markers.MYSQL_IS_READ_ONLY} AS is_read_only, {markers.MYSQL_IS_DURABLE} AS is_durable"
 )
@@ -94,7 +91,7 @@ class MysqlDialect(Dialect):
 
     has_token_rows = True
     may_show_commits_late = True
-    required_tables = frozenset(each.name for each in tables.TABLES)
+    required_objects = Dialect.required_objects | {token_rows.name}
     loss_of_new_store = Loss(
         "missing_tables", "the store is new, or all its tables were dropped", True, 0
     )
@@ -158,13 +155,12 @@ class MysqlDialect(Dialect):
     def send_row_locks(self, connection: Connection, keys: Sequence[str]) -> Rows:
         locking = self._build_once(len(keys), lambda: self._build_row_locks(len(keys)))
         send(connection, locking, {f"key_{at}": key for at, key in enumerate(sorted(keys))})
-        reading = _READ_KEY_ROWS[statements.has_details(connection)]
-        return send(connection, reading, {"some_keys": keys})
+        return send(connection, _READ_KEY_ROWS, {"some_keys": keys})
 
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
         locking = self.build_upsert(locks, {}, "key")
         connection.execute(locking, [{"key": key, "token": 0, "ended": NEVER_HELD} for key in keys])
-        return connection.execute(_READ_KEY_ROWS[False], {"some_keys": keys}).all()
+        return connection.execute(_READ_KEY_ROWS, {"some_keys": keys}).all()
 
     def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:
         """Delete row by row. For a list of keys MySQL scans a small table, whatever the hints, and waits for each locked row."""
@@ -194,7 +190,7 @@ class MysqlDialect(Dialect):
             send(connection, _CLEAR_FORMER_HOLDER, {"a_key": key})
 
     def release_holds(
-        self, connection: Connection, session: str, token: int | None, *, has_records: bool
+        self, connection: Connection, session: str, token: int | None
     ) -> list[Row[Any]]:
         locking, reading = _RELEASE_ALL_HOLDS if token is None else _RELEASE_ONE_HOLD
         hold = {"a_session": session, "a_token": token}
@@ -266,8 +262,10 @@ class MysqlDialect(Dialect):
     list_objects = staticmethod(tables.list_objects)
     are_tables_ready = staticmethod(tables.are_tables_ready)
     prepare_tables = staticmethod(tables.prepare_tables)
-    extend_tables = staticmethod(tables.extend_tables)
-    read_access = staticmethod(tables.read_access)
+    migrate_tables = staticmethod(tables.migrate_tables)
+
+    def require_privileges(self, connection: Connection, placement: Placement | None) -> None:
+        tables.require_privileges(connection)
 
     def has_due_index(self, connection: Connection) -> bool:
         return connection.execute(_HAS_DUE_INDEX).first() is not None

@@ -1,4 +1,4 @@
-"""Creation and validation of the store's tables on MySQL and MariaDB.
+"""Creation, migration and validation of the store's tables on MySQL and MariaDB.
 
 Each DDL statement commits, so a client can die between creating a dropped table and recording the loss. The evidence is therefore
 kept in the database, by steps that any number of clients may run at once or repeat:
@@ -6,15 +6,16 @@ kept in the database, by steps that any number of clients may run at once or rep
 * `holdfast_records` has a sentinel row under the empty key, which no user can have. The row is deleted before any other table is
   created, and is written again only by the transaction that checks for lost data.
 * The row of `holdfast_store` is inserted before the last table, `holdfast_tokens`, is created. If that table exists first, or the
-  procedure `holdfast_origin` of release 0.3.0 does, the row's `number` says that there was a store before.
+  procedure `holdfast_origin` does, the row's `number` says that there was a store before. That reads stored data of 0.3.0.
 * Without that procedure, dropping all tables leaves no trace. So every new store starts with a verification period.
 
-A restore drops and creates one table after the other, and aborts if a client has created one in between. So a client repairs a
-store only after it has stayed incomplete for a while.
+A restore drops and creates one table after the other, and aborts if a client has created one in between. So a client repairs or
+migrates a store only after it has stayed incomplete for a while.
 """
 
 from __future__ import annotations
 
+import shlex
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,16 +23,17 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
-from holdfast.runtime.logs import log
 from holdfast.stores.base import overloaded_refusal
-from holdfast.stores.sql.connections.driver_errors import get_sqlstate
-from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
+from holdfast.stores.sql.connections.driver_errors import (
+    describe_driver_error,
+    get_sqlstate,
+    is_transient,
+)
 from holdfast.stores.sql.losses.markers import MARKER_ROW, is_reserved_row
 from holdfast.stores.sql.mysql import ddl
 from holdfast.stores.sql.schema import migration, tables
 from holdfast.stores.sql.schema.namespaces import DDL_DENIED
 from holdfast.stores.sql.schema.tables import (
-    ADDED_TABLES,
     DETAILS_COLUMN,
     ORIGIN,
     VERSION,
@@ -43,13 +45,17 @@ from holdfast.stores.sql.schema.tables import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from sqlalchemy import Connection, Row
 
 POLL_SECONDS: Final = 0.05
 POLLS_BEFORE_REPAIR: Final = 30
-"""How often a client must find the same tables missing before it creates them again."""
+"""How often a client must find the same tables missing before it creates them."""
+MIGRATION_WAIT_SECONDS: Final = 1
+"""How long a client waits to add a column, while all workers wait behind it. MySQL has no shorter timeout."""
+MIGRATION_PAUSE_SECONDS: Final = 1.5
+"""How long a client keeps its turn after such a wait was in vain. The workers also run during the polls of the next try."""
 
 token_rows: Final = sa.Table(
     "holdfast_tokens",
@@ -99,10 +105,9 @@ _DETAILS_IN_CATALOG: Final = (
     "SELECT column_name FROM information_schema.columns"  # noqa: S608 - constants
     f" WHERE table_schema = DATABASE() AND table_name = '{locks.name}' AND column_name = '{DETAILS_COLUMN}'"
 )
-_ADDED_NAMES: Final = ", ".join(f"'{each.name}'" for each in (*ADDED_TABLES, shares))
-_ADDED_IN_CATALOG: Final = (
+_SHARES_IN_CATALOG: Final = (
     "SELECT table_name FROM information_schema.tables"  # noqa: S608 - constants
-    f" WHERE table_schema = DATABASE() AND table_name IN ({_ADDED_NAMES})"
+    f" WHERE table_schema = DATABASE() AND table_name = '{shares.name}'"
 )
 _ADD_DETAILS: Final = migration.build_details_addition(locks.name, "MEDIUMTEXT")
 # MySQL has no ADD COLUMN IF NOT EXISTS.
@@ -113,13 +118,13 @@ _ADD_DETAILS_IF_MISSING: Final = (
     "EXECUTE holdfast_step",
     "DEALLOCATE PREPARE holdfast_step",
 )
-_READ_SHARES: Final = "SELECT * FROM holdfast_shares WHERE group_id = ''"
-_WRITE_SHARES: Final = (
-    f"INSERT INTO holdfast_shares {_READ_SHARES}",
+_USES_OF_SHARES: Final = (
+    "INSERT INTO holdfast_shares SELECT * FROM holdfast_shares WHERE group_id = ''",
     "DELETE FROM holdfast_shares WHERE group_id = '' LIMIT 1",
 )
-_DENIED_OR_DROPPED: Final = ("42501", "42P01")
-_EXTENSION_LOCK: Final = "LEFT(CONCAT('holdfast ', DATABASE()), 64)"
+_USE_OF_WORKER: Final = "DELETE FROM holdfast_locks WHERE `key` = '' LIMIT 1"
+_ALL_PRIVILEGES: Final = "SELECT, INSERT, UPDATE, DELETE"
+_MIGRATION_LOCK: Final = "LEFT(CONCAT('holdfast ', DATABASE()), 64)"
 
 
 def _list_creation_steps(present: Collection[str]) -> list[str]:
@@ -127,76 +132,97 @@ def _list_creation_steps(present: Collection[str]) -> list[str]:
     steps = []
     for table in TABLES:
         if table is token_rows:
+            if shares.name not in present:
+                steps.append(ddl.build_mysql_table(shares))
             steps += [_INSERT_STORE_ROW, "COMMIT"]
         if table.name not in present:
             steps.append(ddl.build_mysql_table(table, *_ADDITIONS.get(table.name, ())))
-        if table is records and len(present) < len(TABLES):
+        if table is records and any(each.name not in present for each in TABLES):
             steps.append(_DELETE_SENTINEL)
     return steps
 
 
 def build_mysql_script(accounts: Sequence[str]) -> str:
     """Return the SQL that creates the store's tables in the current database, and grants `accounts` their use."""
-    privileges = {
-        ("TABLE", each.name): "SELECT, INSERT, UPDATE, DELETE" for each in (*TABLES, shares)
-    }
+    privileges = {("TABLE", each.name): _ALL_PRIVILEGES for each in (*TABLES, shares)}
     grants = [each for account in accounts for each in ddl.build_mysql_grants(privileges, account)]
-    extensions = [*_ADD_DETAILS_IF_MISSING, ddl.build_mysql_table(shares)]
-    return "".join(f"{each};\n" for each in (*_list_creation_steps(()), *extensions, *grants))
+    return _join_statements(*_list_creation_steps(()), *_ADD_DETAILS_IF_MISSING, *grants)
 
 
-def read_access(connection: Connection) -> dict[str, bool | None]:
-    """Return, by name, whether the account may use each added table and extension; None means that it cannot see it."""
-    found = set(connection.exec_driver_sql(_ADDED_IN_CATALOG).scalars())
-    found.update(connection.exec_driver_sql(_DETAILS_IN_CATALOG).scalars())
-    access = migration.describe_access(found)
-    if shares.name in found:
-        access[shares.name] = _may_use_shares(connection)
-    return access
+def _join_statements(*statements: str) -> str:
+    return "".join(f"{each};\n" for each in statements)
 
 
-def _may_use_shares(connection: Connection) -> bool:
-    """Have the server check the privileges on `holdfast_shares`. Any privilege on the database makes the catalog list it."""
-    uses = [_READ_SHARES]
-    if not connection.get_execution_options().get(READ_ONLY_OPTION):
-        uses += _WRITE_SHARES
+def migrate_tables(connection: Connection, missing: Collection[str]) -> None:
+    """Do what `Dialect.migrate_tables` describes. A table on which the account has no privilege seems to be missing too."""
+    if not connection.exec_driver_sql(f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)").scalar():
+        raise overloaded_refusal(migration.BLOCKED)
     try:
-        for each in uses:
-            connection.exec_driver_sql(f"EXPLAIN {each}").all()
+        found = list_objects(connection)
+        if steps := _list_migration_steps(migration.ADDITIONS - found):
+            _require_steady_state(connection, list_objects, found)
+            connection.exec_driver_sql(f"SET lock_wait_timeout = {MIGRATION_WAIT_SECONDS}")
+        for step in steps:
+            connection.exec_driver_sql(step)
     except DBAPIError as error:
-        if get_sqlstate(error) not in _DENIED_OR_DROPPED:
+        if get_sqlstate(error) in DDL_DENIED:
+            raise _build_refusal(connection, missing, describe_driver_error(error)) from error
+        if not is_transient(error):
             raise
-        return False
-    return True
-
-
-def extend_tables(connection: Connection) -> None:
-    """Add the missing `tables.EXTENSIONS`, if the account may.
-
-    While an ALTER TABLE waits, as for a running dump, all workers wait behind it. So clients take turns, and each waits briefly.
-    """
-    if not connection.exec_driver_sql(f"SELECT GET_LOCK({_EXTENSION_LOCK}, 1)").scalar():
-        raise overloaded_refusal("another client is extending the lock tables")
-    try:
-        connection.exec_driver_sql("SET lock_wait_timeout = 1")
-        missing = migration.list_missing_extensions(read_access(connection))
-        if DETAILS_COLUMN in missing:
-            connection.exec_driver_sql(_ADD_DETAILS)
-        if shares.name in missing:
-            connection.exec_driver_sql(ddl.build_mysql_table(shares))
-    except DBAPIError as error:
-        if get_sqlstate(error) not in DDL_DENIED:
-            raise
-        log.info("this account cannot prepare the tables for shared locks: %s", error.orig)
+        connection.exec_driver_sql(f"DO SLEEP({MIGRATION_PAUSE_SECONDS})")
+        raise overloaded_refusal(migration.BLOCKED) from error
     finally:
         if not connection.invalidated:
             connection.exec_driver_sql("SET lock_wait_timeout = @@innodb_lock_wait_timeout")
-            connection.exec_driver_sql(f"DO RELEASE_LOCK({_EXTENSION_LOCK})")
+            connection.exec_driver_sql(f"DO RELEASE_LOCK({_MIGRATION_LOCK})")
+
+
+def _list_migration_steps(missing: Collection[str]) -> list[str]:
+    steps = {DETAILS_COLUMN: _ADD_DETAILS, shares.name: ddl.build_mysql_table(shares)}
+    return [step for name, step in steps.items() if name in missing]
+
+
+def _build_refusal(connection: Connection, missing: Collection[str], reason: str) -> Unsuitable:
+    """Build the error with the script that adds what is `missing`. An account that only reads is granted no more than that."""
+    account, database = connection.exec_driver_sql("SELECT CURRENT_USER(), DATABASE()").one()
+    privileges = _ALL_PRIVILEGES if _is_allowed(connection, _USE_OF_WORKER) else "SELECT"
+    script = _join_statements(
+        f"USE {ddl.quote_mysql(database)}",
+        f"SET lock_wait_timeout = {MIGRATION_WAIT_SECONDS}",
+        *_list_migration_steps(missing),
+        *ddl.build_mysql_grants({("TABLE", shares.name): privileges}, account),
+    )
+    command = f"{tables.TABLE_SET.command} --mysql --role {shlex.quote(account)}"
+    denial = f"the account {account} cannot add or use that ({reason})"
+    return migration.build_refusal(missing, denial, command, script)
+
+
+def require_privileges(connection: Connection) -> None:
+    """Raise `Unsuitable` if the account may not write `holdfast_shares`, although it can see that table."""
+    if not all(_is_allowed(connection, each) for each in _USES_OF_SHARES):
+        account = connection.exec_driver_sql("SELECT CURRENT_USER()").scalar_one()
+        (grant,) = ddl.build_mysql_grants({("TABLE", shares.name): _ALL_PRIVILEGES}, account)
+        raise Unsuitable(
+            f"the account {account} may not write the lock table {shares.name}. Have an administrator run, in this database, "
+            f"the SQL that `{tables.TABLE_SET.command} --mysql --role {shlex.quote(account)}` prints, which includes: {grant}"
+        )
+
+
+def _is_allowed(connection: Connection, statement: str) -> bool:
+    """Have the server check the account's privileges for `statement`, without running it."""
+    try:
+        connection.exec_driver_sql(f"EXPLAIN {statement}").all()
+    except DBAPIError as error:
+        if get_sqlstate(error) in DDL_DENIED:
+            return False
+        raise
+    return True
 
 
 def list_objects(connection: Connection) -> frozenset[str]:
-    """Return the names of the tables that exist, and that of the procedure `holdfast_origin` if the account can see it."""
-    return frozenset(connection.exec_driver_sql(_OBJECTS).scalars())
+    """Return the names of the tables, the column `hold_details` and the procedure `holdfast_origin` that the account can see."""
+    query = f"{_OBJECTS} UNION ALL {_SHARES_IN_CATALOG} UNION ALL {_DETAILS_IN_CATALOG}"
+    return frozenset(connection.exec_driver_sql(query).scalars())
 
 
 def describe_tables(connection: Connection) -> dict[str, Row[Any]]:
@@ -224,17 +250,25 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
     """
     present, version = state = _read_state(connection)
     if len(present) < len(TABLES) or version is None:
-        for _ in range(POLLS_BEFORE_REPAIR if list_objects(connection) else 0):
-            # Otherwise the restore would wait to drop the table that was read.
-            connection.exec_driver_sql("COMMIT")
-            time.sleep(POLL_SECONDS)
-            if _read_state(connection) != state:
-                raise overloaded_refusal("the lock tables are being created or restored")
-        for step in _list_creation_steps(present):
+        if found := list_objects(connection):
+            _require_steady_state(connection, _read_state, state)
+        for step in _list_creation_steps(present | (found & {shares.name})):
             connection.exec_driver_sql(step)
     connection.execute(sa.select(store.c.id).with_for_update()).one()
     marker = sa.select(requests.c.request_id).where(is_reserved_row(requests, MARKER_ROW))
     return connection.scalar(marker) is None, frozenset()
+
+
+def _require_steady_state(
+    connection: Connection, read: Callable[[Connection], object], state: object
+) -> None:
+    """Raise `Refusal` unless `read` keeps returning `state` for a while, which shows that nobody is creating the tables."""
+    for _ in range(POLLS_BEFORE_REPAIR):
+        # Otherwise the restore would wait to drop the table that was read.
+        connection.exec_driver_sql("COMMIT")
+        time.sleep(POLL_SECONDS)
+        if read(connection) != state:
+            raise overloaded_refusal("the lock tables are being created or restored")
 
 
 def _list_safe_tables(connection: Connection) -> set[str]:

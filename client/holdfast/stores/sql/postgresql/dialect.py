@@ -64,7 +64,6 @@ SWITCHED_OFF: Final = (
 
 _DRAW_TOKEN: Final = sa.select(tokens.next_value(), markers.STORED_PERIODS)
 _DRAW_TOKEN_IF_UNUSED: Final = _DRAW_TOKEN.where(statements.ARE_KEYS_UNUSED)
-_RELEASE_UNLESS_ATTEMPT: Final = statements.RELEASE_ONE_HOLD[False].where(~statements.IS_ATTEMPT)
 _DRAW_NUMBER: Final = sa.select(numbers.next_value())
 _SELECT_LAST_TOKEN: Final = sa.select(
     sa.Table(tokens.name, sa.MetaData(), sa.Column("last_value", sa.BigInteger))
@@ -171,7 +170,7 @@ class PostgresDialect(Dialect):
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
         blank = sa.literal(0).label("token"), sa.literal(NEVER_HELD).label("ended")
         locking = self.build_upsert(locks, _select_listed(keys).add_columns(*blank), "key")
-        return connection.execute(locking.returning(*statements.LOCK_COLUMNS[False])).all()
+        return connection.execute(locking.returning(*locks.c)).all()
 
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
         # Comparing with an array makes the planner use the index.
@@ -210,7 +209,7 @@ class PostgresDialect(Dialect):
 
     def release_plain_hold(self, connection: Connection, session: str, token: int) -> list[str]:
         hold = {"a_session": session, "a_token": token}
-        freed = send(connection, _RELEASE_UNLESS_ATTEMPT, hold)
+        freed = send(connection, statements.RELEASE_UNLESS_ATTEMPT, hold)
         # A statement of its own, so that it sees a waiter that was queued while the release waited for its rows.
         send(connection, notify.NOTIFY_FIRST_OF_HOLD, hold)
         pipeline.commit_early(connection)
@@ -293,8 +292,9 @@ class PostgresDialect(Dialect):
     prepare_tables = staticmethod(tables.prepare_tables)
     has_due_index = staticmethod(tables.has_due_index)
     add_due_index = staticmethod(tables.add_due_index)
-    extend_tables = staticmethod(tables.extend_tables)
-    read_access = staticmethod(tables.read_access)
+    list_objects = staticmethod(tables.list_objects)
+    migrate_tables = staticmethod(tables.migrate_tables)
+    require_privileges = staticmethod(tables.require_privileges)
 
     def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
         if placement is None or driver_errors.get_sqlstate(error) not in namespaces.DDL_DENIED:

@@ -13,11 +13,7 @@ import msgspec
 
 from holdfast.stores import base
 from holdfast.stores.sql.dialect.fast_conditions import bind_request
-from holdfast.stores.sql.dialect.fast_path import (
-    UncontendedLocks,
-    has_current_tables,
-    is_plain_request,
-)
+from holdfast.stores.sql.dialect.fast_path import UncontendedLocks, is_plain_request
 from holdfast.stores.sql.losses.markers import CHECKED_STAMP
 from holdfast.stores.sql.postgresql.fast_statements import ADD_KEY_ROW, GRANT, RELEASE
 from holdfast.table.outcomes import Granted, Previous
@@ -56,8 +52,6 @@ class PostgresLocks(UncontendedLocks):
     def acquire(
         self, connection: Connection, run: BatchRunner, request: StoreAcquireRequest
     ) -> Granted | None:
-        if not has_current_tables(connection):
-            return None
         values = {
             **bind_request(connection, request),
             "a_fingerprint": request.fingerprint,

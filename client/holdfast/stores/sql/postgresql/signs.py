@@ -16,12 +16,10 @@ from holdfast.stores.sql.losses.inspection import describe_lost_records, has_com
 from holdfast.stores.sql.losses.markers import (
     COPIED,
     MARKER_ROW,
-    RECORDS_LOST,
     Loss,
     Server,
     is_reserved_row,
 )
-from holdfast.stores.sql.postgresql.tables import read_access
 from holdfast.stores.sql.schema.namespaces import qualify_name
 from holdfast.stores.sql.schema.tables import ORIGIN, records, requests, store
 
@@ -122,9 +120,6 @@ def _list_losses_of_server(connection: Connection, before: Server, now: Server) 
 
 def _list_losses_of_records(connection: Connection, *, is_same_table: bool) -> Iterator[Loss]:
     """Yield a `Loss` if `holdfast_records` has its new file from DROP or TRUNCATE, rather than from a harmless VACUUM FULL."""
-    if not read_access(connection)[records.name]:
-        yield RECORDS_LOST
-        return
     rewrite = connection.execute(_REWRITE, {"name": qualify_name(connection, records.name)}).one()
     is_older = rewrite.age < _ROW_AGE
     if is_same_table and has_rows(connection, records, is_older):

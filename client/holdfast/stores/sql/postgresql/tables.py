@@ -1,4 +1,4 @@
-"""The grants, primary keys and creation script of the store's tables on PostgreSQL.
+"""The migration, grants, primary keys and creation script of the store's tables on PostgreSQL.
 
 Invariant: a table that is added, or made again after it was dropped, gets the grants of the tables beside it. Otherwise only the
 role that created it could go on working.
@@ -13,17 +13,23 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import text
+from sqlalchemy import func, select, text
+from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.logs import log
+from holdfast.stores.base import overloaded_refusal
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
-from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
+from holdfast.stores.sql.connections.driver_errors import (
+    describe_driver_error,
+    get_sqlstate,
+    is_transient,
+)
 from holdfast.stores.sql.postgresql import ddl, poolers
-from holdfast.stores.sql.postgresql.schemas import lock_creation
+from holdfast.stores.sql.postgresql.schemas import CREATION_LOCK, lock_creation
 from holdfast.stores.sql.schema import migration, tables
-from holdfast.stores.sql.schema.namespaces import get_schema, qualify_name, quote
+from holdfast.stores.sql.schema.namespaces import DDL_DENIED, get_schema, qualify_name, quote
 from holdfast.stores.sql.schema.tables import (
-    ADDED_TABLES,
     DETAILS_COLUMN,
     ORIGIN,
     SEQUENCES,
@@ -35,23 +41,29 @@ from holdfast.stores.sql.schema.tables import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from sqlalchemy import Connection, Table
+
+    from holdfast.stores.sql.schema.namespaces import Placement
 
 # Not in `tables.py`, where it would import SQLAlchemy's PostgreSQL dialect for every database.
 due_index.dialect_kwargs["postgresql_where"] = tables.IS_IN_DUE_INDEX
 
 INDEX_BUILD_SECONDS: Final = 3_600
 """The time limit for building an index, which includes waiting for the transactions that are older than the build."""
-EXTENSION_WAIT_MS: Final = 200
+MIGRATION_WAIT_MS: Final = 200
 """How long a client waits to add a column. All workers wait behind it, and a running dump would keep them waiting."""
+MIGRATION_PAUSE_SECONDS: Final = 1.0
+"""How long the workers run undisturbed after such a wait was in vain."""
+MIGRATION_LOCK: Final = CREATION_LOCK + 1
+"""The id of the advisory transaction lock of the client whose turn it is to migrate."""
 
 _VERBATIM: Final = {"no_parameters": True}
 _IS_INDEX_VALID: Final = text(
     "SELECT indisvalid FROM pg_catalog.pg_index WHERE indexrelid = to_regclass(:name)"
 )
-_MAY_EXTEND: Final = text(
+_MAY_ALTER: Final = text(
     "SELECT pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relnamespace, 'CREATE')"
     " FROM pg_catalog.pg_class WHERE oid = to_regclass(:name)"
 )
@@ -61,12 +73,12 @@ _GRANTS: Final = text(
     " WHERE oid = to_regclass(:model) AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')"
 )
 _DETAILS_IN_CATALOG: Final = f"FROM pg_catalog.pg_attribute WHERE attname = '{DETAILS_COLUMN}' AND attrelid = to_regclass({{}})"
-_ACCESS: Final = text(
-    "SELECT added, bool_and(has_table_privilege(to_regclass(:prefix || added), privilege))"  # noqa: S608 - constants
-    " FROM unnest(CAST(:needed AS text[])) AS privilege,"
-    " unnest(CAST(:added AS text[])) AS added GROUP BY added"
-    f" UNION ALL SELECT '{DETAILS_COLUMN}', bool_or(true) {_DETAILS_IN_CATALOG.format(':prefix || :locks')}"
-).bindparams(added=[table.name for table in (*ADDED_TABLES, shares)], locks=locks.name)
+_DETAILS_COLUMN: Final = text(f"SELECT CAST(attname AS text) {_DETAILS_IN_CATALOG.format(':name')}")
+_UNWRITABLE: Final = text(
+    "SELECT DISTINCT name FROM unnest(CAST(:names AS text[])) AS name,"
+    " unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege"
+    " WHERE NOT has_table_privilege(to_regclass(:prefix || name), privilege) ORDER BY name"
+).bindparams(names=[table.name for table in migration.ADDED_TABLES])
 _UNIQUE_KEYS: Final = text(
     "SELECT name, ARRAY(SELECT CAST(attname AS text) FROM pg_catalog.pg_attribute"
     "  WHERE attrelid = indrelid AND attnum = ANY(indkey)) FROM unnest(CAST(:names AS text[])) AS name"
@@ -77,35 +89,98 @@ _UNIQUE_KEYS: Final = text(
 
 def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
     """Run `migration.prepare_tables`, check the primary keys, create the origin, and give new objects the grants of the others."""
-    before = migration.list_objects(connection)
+    before = migration.list_tables(connection)
     found = migration.prepare_tables(connection)
     if (where := get_schema(connection)) is not None:
         _require_primary_keys(connection, where)
-        with migration.tolerate_denial(connection, ORIGIN, "a loss of all tables may go unnoticed"):
-            connection.exec_driver_sql(_build_origin(where), execution_options=_VERBATIM)
+        _create_origin(connection, where)
     if survivors := [table for table in TABLES if table.name in before]:
         model = locks if locks.name in before else survivors[0]
-        for name in sorted(migration.list_objects(connection) - before):
+        for name in sorted(migration.list_tables(connection) - before):
             _copy_grants(connection, model, name)
     return found
 
 
-def extend_tables(connection: Connection) -> None:
-    """Add the missing `tables.EXTENSIONS`, if the role owns the tables."""
-    if not connection.scalar(_MAY_EXTEND, {"name": qualify_name(connection, locks.name)}):
-        return
+def _create_origin(connection: Connection, where: str) -> None:
+    """Create the origin if the role may. It is only evidence, so an event trigger that forbids DDL must not stop the client."""
+    try:
+        with connection.begin_nested():
+            connection.exec_driver_sql(_build_origin(where), execution_options=_VERBATIM)
+    except DBAPIError as error:
+        if get_sqlstate(error) not in DDL_DENIED:
+            raise
+        log.info(
+            "cannot create %s, so a loss of all tables may go unnoticed: %s", ORIGIN, error.orig
+        )
+
+
+def list_objects(connection: Connection) -> frozenset[str]:
+    """Return the names of the tables and sequences that exist, and that of the column `hold_details` if it does."""
+    # In this order, or tables that another client commits in between would seem to lack the column.
+    found = migration.list_tables(connection)
+    return found.union(
+        connection.scalars(_DETAILS_COLUMN, {"name": qualify_name(connection, locks.name)})
+    )
+
+
+def migrate_tables(connection: Connection, missing: Collection[str]) -> None:
+    """Do what `Dialect.migrate_tables` describes. The transaction must not have used `holdfast_locks`, or it could deadlock."""
+    if not connection.scalar(_MAY_ALTER, {"name": qualify_name(connection, locks.name)}):
+        reason = "it does not own them, or may not create tables in their schema"
+        raise _build_refusal(connection, missing, reason)
+    if not connection.scalar(select(func.pg_try_advisory_xact_lock(MIGRATION_LOCK))):
+        raise overloaded_refusal(migration.BLOCKED)
+    try:
+        with connection.begin_nested():
+            _add_column_and_shares(connection)
+    except DBAPIError as error:
+        if get_sqlstate(error) in DDL_DENIED:
+            raise _build_refusal(connection, missing, describe_driver_error(error)) from error
+        if not is_transient(error):
+            raise
+        connection.exec_driver_sql(f"SELECT pg_sleep({MIGRATION_PAUSE_SECONDS})")
+        raise overloaded_refusal(migration.BLOCKED) from error
+
+
+def _add_column_and_shares(connection: Connection) -> None:
     lock_creation(connection)
-    missing = migration.list_missing_extensions(read_access(connection))
-    connection.exec_driver_sql(f"SET LOCAL lock_timeout = {EXTENSION_WAIT_MS}")
-    migration.extend_tables(connection, missing)
+    missing = migration.ADDITIONS - list_objects(connection)  # another client may have been faster
+    connection.exec_driver_sql(f"SET LOCAL lock_timeout = {MIGRATION_WAIT_MS}")
+    migration.add_column_and_shares(connection, missing)
     if shares.name in missing:
         _copy_grants(connection, locks, shares.name)
 
 
+def _build_refusal(connection: Connection, missing: Collection[str], reason: str) -> Unsuitable:
+    """Build the error with the script that adds what is `missing`. Each role gets the privileges that it has on the locks."""
+    where, role = str(get_schema(connection)), connection.scalar(select(func.current_user()))
+    added = [table for table in migration.ADDED_TABLES if table.name in missing]
+    script = ddl.build_script(
+        tables.TABLE_SET,
+        where,
+        (),
+        tables=added,
+        first=[_build_details_addition()],
+        further=[each for table in added for each in _list_grants(connection, locks, table.name)],
+    )
+    command = (
+        f"{tables.TABLE_SET.command} --schema {shlex.quote(where)} --role {shlex.quote(str(role))}"
+    )
+    denial = f"the PostgreSQL role {quote(str(role))} cannot migrate them ({reason})"
+    return migration.build_refusal(missing, denial, command, script)
+
+
+def require_privileges(connection: Connection, placement: Placement | None) -> None:
+    """Raise `Unsuitable` if one of `migration.ADDED_TABLES` exists, but the role may not write it."""
+    denied = connection.scalars(_UNWRITABLE, {"prefix": qualify_name(connection, "")}).all()
+    if denied and placement is not None:
+        raise Unsuitable(placement.explain_denial(f"permission denied for {', '.join(denied)}"))
+
+
 def are_tables_ready(connection: Connection) -> bool:
     """Return whether all PostgreSQL tables and sequences exist, with their primary keys and the current schema version."""
-    needed = {each.name for each in TABLES} | {each.name for each in SEQUENCES}
-    if not needed <= migration.list_objects(connection):
+    needed = {each.name for each in (*TABLES, shares)} | {each.name for each in SEQUENCES}
+    if not needed <= migration.list_tables(connection):
         return False
     return tables.read_version(connection) is not None and not _list_tables_without_key(connection)
 
@@ -147,7 +222,7 @@ def add_due_index(connection: Connection) -> str | None:
     table, columns = qualify_name(connection, records.name), ", ".join(due_index.columns.keys())
     dropping = f"DROP INDEX CONCURRENTLY IF EXISTS {qualify_name(connection, str(due_index.name))}"
     creation = f"CREATE INDEX CONCURRENTLY IF NOT EXISTS {due_index.name} ON {table} ({columns}) WHERE {tables.IS_IN_DUE_INDEX}"
-    if not connection.scalar(_MAY_EXTEND, {"name": table}):
+    if not connection.scalar(_MAY_ALTER, {"name": table}):
         return f"have the owner run `{creation}`"
     # The short wait gives way to another client's build, before the server could end that one as a deadlock.
     for step, lock_ms in ((dropping, 200), (creation, 0)):
@@ -204,18 +279,19 @@ def _build_origin(schema: str) -> str:
 
 
 def _copy_grants(connection: Connection, model: Table, name: str) -> None:
-    """Copy every role's privileges from the table `model` to the new table or sequence `name`, translating them for a sequence."""
-    prefix = qualify_name(connection, "")
-    is_sequence = any(name == each.name for each in SEQUENCES)
-    counterparts = {"INSERT": "USAGE", "DELETE": "USAGE"} if is_sequence else {}
-    for privilege, role in connection.execute(_GRANTS, {"model": prefix + model.name}).all():
-        grant = f"GRANT {counterparts.get(privilege, privilege)} ON {prefix}{name} TO {role}"
+    for grant in _list_grants(connection, model, name):
         connection.exec_driver_sql(grant, execution_options=_VERBATIM)
 
 
-def read_access(connection: Connection) -> dict[str, bool | None]:
-    """Return, by name, whether the role may use each added table and extension; None means missing."""
-    is_reading = connection.get_execution_options().get(READ_ONLY_OPTION)
-    needed = ["SELECT"] if is_reading else ["SELECT", "INSERT", "UPDATE", "DELETE"]
-    rows = connection.execute(_ACCESS, {"prefix": qualify_name(connection, ""), "needed": needed})
-    return {row[0]: row[1] for row in rows}
+def _list_grants(connection: Connection, model: Table, name: str) -> list[str]:
+    """Return the statements that give each role its privileges on the table `model` for the table or sequence `name` too."""
+    prefix = qualify_name(connection, "")
+    is_sequence = any(name == each.name for each in SEQUENCES)
+    counterparts = {"INSERT": "USAGE", "DELETE": "USAGE"} if is_sequence else {}
+    by_role: dict[str, set[str]] = {}
+    for privilege, role in connection.execute(_GRANTS, {"model": prefix + model.name}):
+        by_role.setdefault(role, set()).add(counterparts.get(privilege, privilege))
+    return [
+        f"GRANT {', '.join(sorted(privileges))} ON {prefix}{name} TO {role}"
+        for role, privileges in by_role.items()
+    ]

@@ -1,10 +1,10 @@
-"""The details of holds and waiters that earlier releases do not store: times, notes and semaphore limits.
+"""The details of holds and waiters: times, notes and semaphore limits.
 
 They are JSON arrays in ASCII, so that a database in any encoding accepts any note. A hold has them in the column `hold_details`,
-and a waiter in the `outcome` of its request, which no release reads while the request waits.
+and a waiter in the `outcome` of its request, which has no other use while the request waits.
 
-Invariant: the details of a hold count only with their token. An earlier release grants a key without writing them, which leaves
-those of a former hold in its row.
+Invariant: the details of a hold count only with their token. A row may have those of a former hold, because releases before 0.6.0
+granted a key without writing them. So does a worker of 0.8.0 that has started before the tables were migrated.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class HoldDetails(msgspec.Struct, array_like=True, frozen=True):
 
 
 class WaitDetails(msgspec.Struct, array_like=True, frozen=True):
-    """The details of a waiter. The defaults describe a waiter of an earlier release."""
+    """The details of a waiter. The defaults read stored data of releases before 0.6.0, whose waiters have none."""
 
     queued_ms: int | None = None
     context: str | None = None

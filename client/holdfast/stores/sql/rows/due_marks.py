@@ -2,14 +2,14 @@
 
 | value | meaning |
 | --- | --- |
-| null | no mark: a first attempt, a result, or a row of an earlier release |
+| null | no mark: a first attempt, a result, or a row that a release before 0.4.0 has stored |
 | 0 or more | no mark: the token of the doubt that a running attempt has inherited |
 | -1 | the key's outcome is unknown or unbooked |
 | -2 | the key is pending, and its check is due |
 | less | the key is pending, and this is its negated check time. The mark is *ripe* once that time has come |
 
-Earlier releases ignore `recovering` once the end of an attempt was recorded, and overwrite it whenever they write the row. So a
-mark is never outdated, but their rows have none. Marks are read only in SQL, by the searches of `due_rows.py`.
+Every write of a row replaces `recovering`, so a mark is never outdated. Marks are read only in SQL, by the searches of
+`due_rows.py`. Those also find the rows without a mark, in order to read stored data of releases before 0.4.0.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The records of forced releases, from which a holder learns of the force, and a retry gets its original floor.
 
-They are rows of `holdfast_requests` under a reserved session, so they need no DDL, and earlier releases leave them alone.
+They are rows of `holdfast_requests` under a reserved session, so they outlast the session of the forced hold.
 `request_id` is the forced token, `names` has its keys, `number` is the time, and `outcome` is a `Force`.
 """
 

@@ -12,7 +12,6 @@ from sqlalchemy import bindparam, select, update
 
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.dialect import get_dialect
-from holdfast.stores.sql.rows.access import has_table, require_table
 from holdfast.stores.sql.schema.statements import SOME_KEYS
 from holdfast.stores.sql.schema.tables import generations, now_ms
 from holdfast.table.once.generations import RETAIN_MS
@@ -35,21 +34,17 @@ _EXTEND: Final = (
 
 def send_generation_query(connection: Connection, key: str) -> Rows:
     """Query the idempotency key version of the lock `key`. There is no row if the lock still uses its original idempotency key."""
-    is_present = has_table(connection, generations)
-    return send(connection, _GENERATION_OF_KEY, {"a_key": key}) if is_present else ()
+    return send(connection, _GENERATION_OF_KEY, {"a_key": key})
 
 
 def read_generations(connection: Connection, keys: Sequence[str]) -> dict[str, int]:
     """Return the idempotency key version of each of `keys`. Omit keys that still use their original idempotency key."""
-    if not has_table(connection, generations):
-        return {}
     query = select(generations).where(get_dialect(connection).is_listed(generations.c.key, keys))
     return {each.key: each.generation for each in connection.execute(query)}
 
 
 def start_generation(connection: Connection, key: str, generation: int) -> None:
     """Store `generation` as the idempotency key version of `key`, so that later attempts send a new idempotency key."""
-    require_table(connection, generations, "a new idempotency key needs")
     values = {"generation": generation, "expires_ms": now_ms() + RETAIN_MS}
     connection.execute(
         get_dialect(connection).build_upsert(generations, {"key": key, **values}, *values)
@@ -58,5 +53,5 @@ def start_generation(connection: Connection, key: str, generation: int) -> None:
 
 def extend_generations(connection: Connection, keys: Collection[str]) -> None:
     """Postpone the expiry of any idempotency key versions stored for `keys` until `RETAIN_MS` from now."""
-    if keys and has_table(connection, generations):
+    if keys:
         send(connection, _EXTEND, {"some_keys": list(keys)})

@@ -2,7 +2,8 @@
 
 The readers of a key, or the holders of a semaphore's permits, are the *members* of its group. Each has a row in `holdfast_shares`.
 The group has a session of its own, which holds the key's row in `holdfast_locks` under the token of its first member. So a client
-that knows no groups, such as one of release 0.5.0, sees an exclusive lock and waits for it.
+that sees no members takes the group for an exclusive holder, and waits for its deadline. That happens if the members' rows were
+lost, and to a worker of 0.8.0 whose role may not read them.
 
 Invariants:
 * Members are added and removed only while the key's row is locked. The group ends with its last member.
@@ -12,7 +13,7 @@ Invariants:
 
       time 0   a join raises the group's deadline to time 10, but has not committed
       time 1   a renewal extends the member's lease to time 11, and does not see the new membership
-      time 10  a writer of release 0.5.0 takes the key, while the reader still relies on it
+      time 10  a writer that sees no members takes the key, while the reader still relies on it
 
 * Sessions of groups are locked after those of members, in the order of their ids. A transaction reads nothing after that, so a
   pipeline sends these statements with the commit, and a paused client cannot block the renewals of other members.
@@ -28,12 +29,11 @@ from sqlalchemy import BigInteger, bindparam, delete, func, insert, select, upda
 
 from holdfast.stores.sql.connections.pipeline import first_row, send
 from holdfast.stores.sql.rows import key_rows, shares
-from holdfast.stores.sql.rows.access import can_share
 from holdfast.stores.sql.rows.details import HoldDetails, decode_hold_details, encode_details
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.holder_codec import encode_group_id, is_group_id
 from holdfast.stores.sql.schema.lookups import unindexed
-from holdfast.stores.sql.schema.statements import GRANT_KEYS_WITH_DETAILS, LOCK_SESSION
+from holdfast.stores.sql.schema.statements import GRANT_KEYS, LOCK_SESSION
 from holdfast.stores.sql.schema.tables import locks, now_ms, sessions
 from holdfast.table.outcomes import Previous
 
@@ -154,11 +154,9 @@ def is_held_by_group(row: Row[Any]) -> bool:
 def read_groups(connection: Connection, rows: Iterable[Row[Any]]) -> dict[str, Group]:
     """Return the groups that hold any of these rows of `holdfast_locks`, by key.
 
-    A group is left out if the role may not read its members, or if they have been lost. It then counts as an exclusive holder.
+    A group is left out if its members have been lost. It then counts as an exclusive holder.
     """
     held = [each for each in rows if is_held_by_group(each)]
-    if not held or not can_share(connection):
-        return {}
     holds = [send(connection, _READ_HOLD, {"a_key": each.key}) for each in held]
     members = [send(connection, _READ_LEASES, {"a_group": each.session}) for each in held]
     found = {}
@@ -224,7 +222,7 @@ def _start_group(
         "a_token": details.token,
         "details": encode_details(details),
     }
-    send(connection, GRANT_KEYS_WITH_DETAILS, hold)
+    send(connection, GRANT_KEYS, hold)
 
 
 def raise_deadlines(connection: Connection, group_ids: Iterable[str], lease_ms: int) -> None:

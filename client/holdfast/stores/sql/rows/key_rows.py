@@ -16,11 +16,9 @@ from holdfast.stores.sql.rows.details import HoldDetails, describe_holder, encod
 from holdfast.stores.sql.schema.holder_codec import decode_last_hold, encode_last_hold
 from holdfast.stores.sql.schema.statements import (
     GRANT_KEYS,
-    GRANT_KEYS_WITH_DETAILS,
     LOCK_HELD_KEYS,
     SELECT_SESSIONS,
     SET_LAST_HOLD,
-    has_details,
 )
 from holdfast.stores.sql.schema.tables import now_ms, sessions
 from holdfast.table.outcomes import UNCLEAN, Previous
@@ -140,12 +138,9 @@ def grant_keys(
     owner: str | None,
     details: HoldDetails,
 ) -> None:
-    """Make `session` the exclusive holder of the locked `keys`. A table of an earlier release keeps only the token of `details`."""
+    """Make `session` the exclusive holder of the locked `keys`."""
     hold = {"some_keys": keys, "a_session": session, "an_owner": owner, "a_token": details.token}
-    if has_details(connection):
-        send(connection, GRANT_KEYS_WITH_DETAILS, {**hold, "details": encode_details(details)})
-    else:
-        send(connection, GRANT_KEYS, hold)
+    send(connection, GRANT_KEYS, {**hold, "details": encode_details(details)})
 
 
 def free_keys(connection: Connection, holds: Mapping[str, Previous | None]) -> None:

@@ -1,8 +1,8 @@
 """Conversion between rows of `holdfast_records` and the state machine's `Hold` (running attempt) and `Closure` (ended attempt).
 
-A running or in-doubt attempt has its details in `result`, as JSON. Earlier releases ignore that column until the key is done,
-and overwrite it whenever they write the row. So the details need no DDL, never describe the attempt of an earlier release, and
-are erased by whoever ends the attempt or the doubt.
+A running or in-doubt attempt has its details in `result`, as JSON. Every write of the row replaces that column, so the details
+are erased by whoever ends the attempt or the doubt. This module also reads stored data of earlier releases, whose rows have fewer
+details or none.
 
 | state of the key | `token` | `recovering` | `session` | details |
 | --- | --- | --- | --- | --- |
@@ -11,12 +11,12 @@ are erased by whoever ends the attempt or the doubt.
 
 The due mark is a negative number that says when the key needs a lookup (`due_marks.py`).
 
-A payment's note is also appended to the digest. Earlier releases drop the details that they do not know when they record the end
-of an attempt, but they keep the digest.
+A payment's note is also appended to the digest. In stored data that may be its only copy, because earlier releases dropped
+the details that they did not know when they recorded the end of an attempt.
 
 Invariants:
 * A granted attempt whose hold has ended reads exactly as if its end had been recorded. So a crash needs no write.
-* A row with unreadable details is in doubt, like a row of an earlier release, so it affects no other key.
+* A row with unreadable details is in doubt, like a row without details, so it affects no other key.
 * The age of an in-doubt key restarts when the store loses data, because the lost records may have included a later attempt.
 """
 
@@ -44,10 +44,10 @@ if TYPE_CHECKING:
 
 
 _PENDING_PREFIX: Final = "\x01"
-"""The prefix of a pending key's stored digest. No request has such a digest, so clients of earlier releases are refused the key."""
+"""The prefix of a pending key's stored digest. A listing finds pending keys by it, without decoding their details."""
 
 _NOTE_SEPARATOR: Final = "\x02"
-"""The separator between a stored digest and a payment's JSON note. The suffix also keeps lookups of release 0.2.0 off the key."""
+"""The separator between a stored digest and a payment's JSON note."""
 IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == _PENDING_PREFIX
 """The condition that a record's digest was encoded as pending."""
 
@@ -196,7 +196,10 @@ def _decode_details(row: Row[Any]) -> _Details:
 
 
 def _unescape(stored: bytes) -> bytes:
-    """Return the JSON in a `result` column. With `standard_conforming_strings=off`, release 0.2.0 stored its escaped text."""
+    """Return the JSON in a `result` column.
+
+    This also reads stored data of 0.2.0, which wrote the escaped text on a server with `standard_conforming_strings=off`.
+    """
     escaped = _ESCAPED.fullmatch(stored)
     return stored if escaped is None else bytes.fromhex(escaped[1].decode())
 
@@ -273,7 +276,7 @@ def encode_closure(closure: Closure, completed_by: str | None = None) -> dict[st
 
 
 def encode_age(since_ms: int) -> bytes:
-    """Encode JSON that says that a key has been in doubt since `since_ms`, for rows that older versions stored without a time."""
+    """Encode JSON that says that a key has been in doubt since `since_ms`, for a row that 0.1.0 has stored without a time."""
     return _encode(_Details(DoubtDetails(since_ms)))
 
 

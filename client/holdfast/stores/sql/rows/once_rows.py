@@ -17,7 +17,6 @@ from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
-from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
 from holdfast.stores.sql.schema.key_walk import KeyWalk, build_key_range
 from holdfast.stores.sql.schema.lookups import look_up, select_by_index, unindexed
@@ -84,15 +83,12 @@ def read_records(
 
 
 def send_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
-    """Query the `holdfast_records` rows of `keys`. Return no rows if that table is missing or inaccessible."""
-    is_usable = keys and can_use(connection, records)
-    return send(connection, _SELECT_BY_KEYS, {"some_keys": keys}) if is_usable else ()
+    """Query the `holdfast_records` rows of `keys`."""
+    return send(connection, _SELECT_BY_KEYS, {"some_keys": keys}) if keys else ()
 
 
 def send_rare_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
     """Do what `send_records_query` does, for keys that rarely have a record. Its joins are run only if a cheap query finds one."""
-    if not can_use(connection, records):
-        return ()
     found = send(connection, _FIND_ANY, {"some_keys": keys})
 
     def read_if_found() -> Iterator[Row[Any]]:
@@ -104,8 +100,7 @@ def send_rare_records_query(connection: Connection, keys: Sequence[str]) -> Rows
 
 def send_attempt_query(connection: Connection, token: int) -> Rows:
     """Send the query for the `holdfast_records` row of the running attempt with this token."""
-    is_usable = can_use(connection, records)
-    return send(connection, _SELECT_BY_TOKEN, {"a_token": token}) if is_usable else ()
+    return send(connection, _SELECT_BY_TOKEN, {"a_token": token})
 
 
 def decode_records(rows: Rows, held: Collection[int] | None) -> dict[str, KeyRecord]:

@@ -1,4 +1,4 @@
-"""Database access for the SQL store: opening connections, checking or creating the tables, and running transactions.
+"""Database access for the SQL store: opening connections, checking, creating or migrating the tables, and running transactions.
 
 Invariants:
 * A failure to connect raises `NotSent`. A transaction that fails before its COMMIT has no effect. It is retried after a conflict,
@@ -7,7 +7,8 @@ Invariants:
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
   after a failover. A new file has lost data, and such a server may have (`calls/loss_checks.py`). The check also runs for a
   missing table, and after a connection to a server was lost.
-* A client that has only read changes nothing in existing tables, which may be a replica. Its first write runs that check.
+* A client that has only read changes nothing in complete tables, which may be a replica. Its first write runs that check.
+* No work runs on tables of an earlier release. The check migrates them, or fails and is repeated by the next call.
 * No wait is unbounded: every round trip has a deadline (`connections/deadlines.py`), and a check that hangs holds up others
   only briefly.
 * All statements of a read-only transaction see one snapshot, so a response never mixes the states before and after a commit.
@@ -29,7 +30,6 @@ from sqlalchemy.util import memoized_property
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
-from holdfast.runtime.clock import BootClock
 from holdfast.runtime.logs import log
 from holdfast.runtime.native_threads import build_caller
 from holdfast.runtime.root_spans import suppress_root_spans
@@ -65,14 +65,6 @@ CHECK_WAIT_SECONDS: Final = 1.0
 """How long a thread waits for another thread's check of the tables, before it runs its own."""
 TRANSACTION_TRIES_MAX: Final = 3
 """The maximum number of tries per transaction. An insert conflict normally needs a single retry."""
-EXTENSION_PAUSE_SECONDS: Final = 4.0
-"""How long a client lets the workers run after it has waited in vain to extend the tables."""
-
-_TABLE_BUSY: Final = (
-    "shared locks and semaphores need a new column in holdfast_locks, which cannot be added while a dump or another long "
-    "transaction uses that table; retry when it has ended"
-)
-_PREPARED: Final = "holdfast_prepared"
 
 
 class _TablesNotChecked(Exception):
@@ -81,12 +73,11 @@ class _TablesNotChecked(Exception):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Prepared:
-    """The cached result of checking the store's tables: where they are, and whether the database role may use the added ones."""
+    """The cached result of checking the store's tables: on which server or file they are, and in which schema."""
 
     database_id: object
     lost_connections: int
     placement: namespaces.Placement | None
-    access: dict[str, bool | None]
     is_for_writes: bool = True
 
 
@@ -140,8 +131,6 @@ class Database:
         """The latest choice of a schema, even if its preparation failed."""
         self._may_have_written = False
         self._preparing = threading.Lock()
-        self._extending = threading.Lock()
-        self._next_extension_at = 0.0
         self._losses = LossDetector(address.shown, address.fence_floor)
 
     # -- on a thread of the application
@@ -244,7 +233,7 @@ class Database:
         return self._run_transaction_once(look, None, read_only=True)
 
     def add_due_index(self) -> str | None:
-        """Add the index of due keys to tables of an earlier release. Return the remedy if an operator must do that."""
+        """Add the index of due keys to tables that lack it. Return the remedy if an operator must do that."""
         if not self.budget.can_build_index:
             return "building it would block all calls of this client, so reconcile once with max_connections=4 or more"
         with (
@@ -259,58 +248,12 @@ class Database:
                 if not connection.invalidated:
                     connection.detach()  # its settings may have changed
 
-    def extend_tables(self) -> None:
-        """Add the column and the table for shared locks, if they were missing at the last check and the role may.
-
-        All workers wait while a try waits for its table. So the client makes one try at a time, and pauses after a vain one.
-        """
-        with suppress_root_spans():
-            prepared = self._prepared or self._prepare_once(None)
-            if not migration.list_missing_extensions(prepared.access):
-                return
-            with self._extending:
-                extended = self._extend_unless_paused(prepared)
-            if extended.access != prepared.access:
-                self._prepare_once(prepared)
-
-    def _extend_unless_paused(self, prepared: _Prepared) -> _Prepared:
-        if BootClock.now() < self._next_extension_at:
-            raise base.overloaded_refusal(_TABLE_BUSY)
-        try:
-            return self._extend(prepared)
-        except Refusal as refusal:
-            if refusal.extra.get("lasting"):
-                raise
-            self._next_extension_at = BootClock.now() + EXTENSION_PAUSE_SECONDS
-            raise base.overloaded_refusal(_TABLE_BUSY) from refusal
-
-    def _extend(self, prepared: _Prepared) -> _Prepared:
-        """Add what `prepared` lacks of `tables.EXTENSIONS`, if the role may. Return it with the new access."""
-
-        def extend(connection: Connection) -> _Prepared:
-            if prepared.placement is not None:
-                connection.execution_options(schema_translate_map={None: prepared.placement.schema})
-            self.dialect.extend_tables(connection)
-            return replace(prepared, access=self.dialect.read_access(connection))
-
-        if not migration.list_missing_extensions(prepared.access):
-            return prepared
-        return self._run_transaction_once(extend, None)
-
-    def _extend_if_possible(self, prepared: _Prepared) -> _Prepared:
-        """Run `_extend`, and only log a failure, because exclusive locks work without the extensions."""
-        try:
-            return self._extend(prepared)
-        except (NotSent, NoResponse, Refusal, Unsuitable) as error:
-            log.info("could not prepare %s for shared locks and hold times: %s", self._shown, error)
-            return prepared
-
     def _view(self) -> _Prepared | None:
-        """Find the tables for a read, without a check for lost data. Return None if they have to be created first."""
+        """Find the tables for a read, without a check for lost data. Return None if they have to be created or migrated first."""
 
         def look(connection: Connection) -> _Prepared | None:
             found = self._find_tables(connection)
-            if not self.dialect.required_tables <= self.dialect.list_objects(connection):
+            if self._list_missing(connection):
                 return None
             self.dialect.check_server(connection, self._address, is_new_place=True)
             tables.read_version(connection)
@@ -322,15 +265,13 @@ class Database:
         return self._viewed
 
     def _prepare_once(self, outdated: _Prepared | None) -> _Prepared:
-        """Check or create the tables and cache the result, unless another thread has already replaced the result `outdated`."""
+        """Check or prepare the tables and cache the result, unless another thread has already replaced the result `outdated`."""
         is_first = self._preparing.acquire(timeout=CHECK_WAIT_SECONDS)
         try:
             if (prepared := self._prepared) is None or prepared is outdated:
                 found = self._run_transaction_once(self._prepare_without_queueing, None)
                 prepared, report = found or self._run_transaction_once(self._prepare_database, None)
                 report()
-                if outdated is None:  # a later check may have been caused by a running restore
-                    prepared = self._extend_if_possible(prepared)
                 self._prepared = prepared
         except Unsuitable as error:
             raise self._build_lasting_error(str(error)) from None
@@ -343,24 +284,33 @@ class Database:
         """Check the tables, and lock out other clients only if they need changes, so clients start in parallel.
 
         If another client has that lock, wait for it to finish. Return None if the tables still need changes after that.
+        A migration also returns None, so that it commits at once: all workers wait for it.
         """
         known = None if self._prepared is None else self._prepared.database_id
         is_new_place = connection.info[PLACE] != known
         self.dialect.check_server(connection, self._address, is_new_place=is_new_place)
-        if found := self._confirm_database(connection):
-            return found
+        found = self._find_tables(connection)
+        missing = self._list_missing(connection)
+        if migration.is_outdated(missing):
+            self.dialect.migrate_tables(connection, missing)
+            return None
+        if confirmed := self._confirm_database(connection, found):
+            return confirmed
         if self.dialect.lock_or_await_creator(connection):
             return self._prepare_database(connection)
-        return self._confirm_database(connection)
+        return self._confirm_database(connection, self._find_tables(connection))
 
-    def _confirm_database(self, connection: Connection) -> _Preparation | None:
+    def _list_missing(self, connection: Connection) -> frozenset[str]:
+        return self.dialect.required_objects - self.dialect.list_objects(connection)
+
+    def _confirm_database(self, connection: Connection, found: _Prepared) -> _Preparation | None:
         """Check the tables without locking or writing. Return None if `_prepare_database` must change anything."""
-        found = self._find_tables(connection)
         if (
             not self.dialect.are_tables_ready(connection)
             or (report := self._losses.confirm(connection)) is None
         ):
             return None
+        self.dialect.require_privileges(connection, found.placement)
         if found.placement is not None:
             found.placement.log_warning()
         return found, report
@@ -373,7 +323,7 @@ class Database:
         self._placement = placement
         if placement is not None:
             connection.execution_options(schema_translate_map={None: placement.schema})
-        return _Prepared(database_id, lost, placement, self.dialect.read_access(connection))
+        return _Prepared(database_id, lost, placement)
 
     def _prepare_database(self, connection: Connection) -> _Preparation:
         """Create missing tables, check for lost data and adjust the fencing token counter, while other clients are locked out."""
@@ -384,11 +334,12 @@ class Database:
             self.dialect.enter_schema(connection, placement)
             found = replace(found, placement=replace(placement, exists=True))
         is_new, created = self.dialect.prepare_tables(connection)
+        self.dialect.require_privileges(connection, found.placement)
         is_displaced = placement is not None and placement.is_displaced
         report = self._losses.check(
             connection, is_new=is_new, created=created, is_displaced=is_displaced
         )
-        return replace(found, access=self.dialect.read_access(connection)), report
+        return found, report
 
     def _run_transaction_once(
         self,
@@ -523,9 +474,6 @@ class Database:
         now = connection.info[PLACE], self._kept.lost
         if now != (prepared.database_id, prepared.lost_connections):
             raise _TablesNotChecked
-        # A table that was there at the check is taken for granted, so that its loss is an error and leads to the next check.
-        if connection.info.get(_PREPARED) is not prepared:
-            connection.info.update({**prepared.access, _PREPARED: prepared})
         if prepared.is_for_writes:
             self._losses.watch(connection)
 

@@ -6,9 +6,9 @@
 | held, for as long as the session lives | null | the id of the holder's session, or of a group's (`rows/groups.py`) |
 | free | how its last hold ended | that id, or the flags of the last hold, such as `!failed!resolved`, or none |
 
-Invariant: `ended` only gets values that earlier releases know, because they pass it on to their callers. Further details
-(completed, failed, resolved, a floor) are flags that replace the `session` of an ended hold. No release needs the id after the
-end, and every grant overwrites it, so the flags need no DDL and cannot be mistaken for those of a later hold.
+Invariant: `ended` gets no new values, because workers of the previous release pass it on to their callers. Further details
+(completed, failed, resolved, a floor) are flags that replace the `session` of an ended hold. No rule needs the id after the
+end, and every grant overwrites it, so the flags cannot be mistaken for those of a later hold.
 """
 
 from __future__ import annotations

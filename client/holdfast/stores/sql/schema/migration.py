@@ -1,29 +1,82 @@
-"""Creation of the store's tables in one transaction, on PostgreSQL and SQLite.
+"""Creation of the store's tables, and migration of those that earlier releases have stored.
+
+A client migrates outdated tables before its first call, so no other statement allows for a missing table or column. If its role may
+not, it refuses every call with the statements that an administrator must run, and looks again at the next call.
 
 Invariants:
-* The migration only adds tables and a column, and leaves the schema version alone, so earlier releases can keep sharing the
-  database. They neither read nor sweep a table that they do not know.
-* A role that cannot create an added table can still use every feature that does not need it, and uses the table once it can.
+* The migration only adds `ADDITIONS`. It rewrites no row, and leaves the schema version alone, so workers of 0.8.0 go on.
+* `holdfast_records` is created in the transaction that checks for lost data, because a missing one may have been dropped.
+* All workers wait behind an ALTER TABLE that waits for a long transaction. So one client tries at a time, and gives up soon. It
+  then keeps its turn for a pause, in which the workers run, however many clients want to migrate.
 """
 
 from __future__ import annotations
 
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from sqlalchemy import inspect, select
-from sqlalchemy.exc import DBAPIError
 
-from holdfast.runtime.logs import log
-from holdfast.stores.sql.connections.driver_errors import get_sqlstate
+from holdfast.errors import Unsuitable
 from holdfast.stores.sql.schema import tables
-from holdfast.stores.sql.schema.namespaces import DDL_DENIED, get_schema, qualify_name
-from holdfast.stores.sql.schema.tables import ADDED_TABLES, TABLES
+from holdfast.stores.sql.schema.namespaces import get_schema, qualify_name
+from holdfast.stores.sql.schema.tables import (
+    DETAILS_COLUMN,
+    TABLES,
+    generations,
+    locks,
+    records,
+    shares,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Collection
 
     from sqlalchemy import Connection
+
+ADDED_TABLES: Final = (records, generations, shares)
+_SINCE_SHARED_LOCKS: Final = frozenset({DETAILS_COLUMN, shares.name})
+ADDITIONS: Final = _SINCE_SHARED_LOCKS | {generations.name, records.name}
+"""The names of the tables and the column that the first release did not create."""
+
+BLOCKED: Final = (
+    "the lock tables of an earlier release need the column holdfast_locks.hold_details, which cannot be added while a dump or "
+    "another long transaction uses that table, or while another client is migrating it; retry when that has ended"
+)
+SQLITE_DETAILS_IN_CATALOG: Final = (
+    f"SELECT name FROM pragma_table_info('{locks.name}') WHERE name = '{DETAILS_COLUMN}'"  # noqa: S608 - constants
+)
+
+
+def is_outdated(missing: frozenset[str]) -> bool:
+    """Return whether a store that lacks these objects has the tables of an earlier release, rather than having lost some.
+
+    Releases before 0.6.0 lack the objects of shared locks, and those of 0.1.0 also `holdfast_generations`, or all `ADDITIONS`.
+    """
+    is_of_first_release = missing in (ADDITIONS, ADDITIONS - {records.name})
+    return is_of_first_release or (bool(missing) and missing <= _SINCE_SHARED_LOCKS)
+
+
+def describe_missing(missing: Collection[str]) -> str:
+    """List the names of missing objects for a message."""
+    names = (f"{locks.name}.{each}" if each == DETAILS_COLUMN else each for each in missing)
+    return ", ".join(sorted(names))
+
+
+def build_refusal(missing: Collection[str], denial: str, command: str, script: str) -> Unsuitable:
+    """Build the error for a role that may not add what is `missing`. Its message ends with the `script` that does."""
+    return Unsuitable(
+        f"the lock tables are those of an earlier release, and need {describe_missing(missing)}, but {denial}. Have an "
+        f"administrator run the SQL that `{command}` prints, or the statements below. No worker needs a restart.\n\n{script}"
+    )
+
+
+def add_column_and_shares(connection: Connection, missing: Collection[str]) -> None:
+    """Add `hold_details` and `holdfast_shares` if they are `missing`, on PostgreSQL or SQLite."""
+    if DETAILS_COLUMN in missing:
+        addition = build_details_addition(qualify_name(connection, locks.name))
+        connection.exec_driver_sql(addition, execution_options={"no_parameters": True})
+    if shares.name in missing:
+        shares.create(connection)
 
 
 def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
@@ -31,34 +84,19 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
 
     Empty tables that a database owner created in advance with `holdfast sql-schema` are also returned as created.
     """
-    before = list_objects(connection)
+    before = list_tables(connection)
     is_new = tables.prepare_database(connection)
-    create_records_table(connection)
-    created = list_objects(connection) - before
+    for table in ADDED_TABLES:
+        if table.name not in before:
+            table.create(connection)
+    created = list_tables(connection) - before
     if is_new and tables.store.name in before:
         others = (table for table in TABLES if table.name in before and table is not tables.store)
         if not any(
             connection.execute(select(*table.primary_key).limit(1)).first() for table in others
         ):
-            created |= before.difference(tables.EXTENSIONS)
+            created |= before
     return is_new, created
-
-
-def create_records_table(connection: Connection) -> None:
-    """Create `holdfast_records` and `holdfast_generations`, if they are missing and the database role may create tables."""
-    for table in ADDED_TABLES:
-        if not inspect(connection).has_table(table.name, get_schema(connection)):
-            with tolerate_denial(connection, table.name, "the calls that need it fail"):
-                table.create(connection)
-
-
-def extend_tables(connection: Connection, missing: Collection[str]) -> None:
-    """Add those of `tables.EXTENSIONS` that are `missing`."""
-    if tables.DETAILS_COLUMN in missing:
-        addition = build_details_addition(qualify_name(connection, tables.locks.name))
-        connection.exec_driver_sql(addition, execution_options={"no_parameters": True})
-    if tables.shares.name in missing:
-        tables.shares.create(connection)
 
 
 def build_details_addition(table: str, column_type: str = "TEXT") -> str:
@@ -66,30 +104,7 @@ def build_details_addition(table: str, column_type: str = "TEXT") -> str:
     return f"ALTER TABLE {table} ADD COLUMN {tables.DETAILS_COLUMN} {column_type}"
 
 
-def describe_access(found: Collection[str]) -> dict[str, bool | None]:
-    """Return the result of `Dialect.read_access` for a client that may use all the tables and columns that it has `found`."""
-    names = [*(each.name for each in ADDED_TABLES), *tables.EXTENSIONS]
-    return {name: name in found or None for name in names}
-
-
-def list_missing_extensions(access: Mapping[str, bool | None]) -> list[str]:
-    """Return those of `tables.EXTENSIONS` that do not exist, according to a result of `Dialect.read_access`."""
-    return [name for name in tables.EXTENSIONS if access[name] is None]
-
-
-@contextmanager
-def tolerate_denial(connection: Connection, name: str, consequence: str) -> Iterator[None]:
-    """Run the block, which creates the object `name`, in a savepoint. If the role may not do that, only log the `consequence`."""
-    try:
-        with connection.begin_nested():
-            yield
-    except DBAPIError as error:
-        if get_sqlstate(error) not in DDL_DENIED:
-            raise
-        log.info("cannot create %s, so %s: %s", name, consequence, error.orig)
-
-
-def list_objects(connection: Connection) -> frozenset[str]:
+def list_tables(connection: Connection) -> frozenset[str]:
     """Return the names of the store's tables and sequences that exist."""
     inspector, where = inspect(connection), get_schema(connection)
     names = set(inspector.get_table_names(where))

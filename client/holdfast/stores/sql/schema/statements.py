@@ -17,7 +17,6 @@ from sqlalchemy import (
     func,
     insert,
     literal_column,
-    null,
     select,
     update,
 )
@@ -32,7 +31,6 @@ from holdfast.stores.sql.schema.lookups import (
     unindexed,
 )
 from holdfast.stores.sql.schema.tables import (
-    DETAILS_COLUMN,
     generations,
     locks,
     now_ms,
@@ -45,23 +43,10 @@ from holdfast.stores.sql.schema.tables import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sqlalchemy import ColumnElement, Connection, Table, Update
+    from sqlalchemy import ColumnElement, Table, Update
     from sqlalchemy.dialects import postgresql, sqlite
 
 RECORD_VALUES: Final = tuple(each.name for each in records.c if not each.primary_key)
-_FIRST_LOCK_COLUMNS: Final = [each for each in locks.c if each.name != DETAILS_COLUMN]
-LOCK_COLUMNS: Final[dict[bool, Sequence[ColumnElement[Any]]]] = {
-    True: list(locks.c),
-    False: [*_FIRST_LOCK_COLUMNS, null().label(DETAILS_COLUMN)],
-}
-"""The columns with which a row of `holdfast_locks` is read, by `has_details`."""
-
-
-def has_details(connection: Connection) -> bool:
-    """Return whether `holdfast_locks` had the column `hold_details` when the tables were last checked."""
-    return bool(connection.info.get(DETAILS_COLUMN))
-
-
 SOME_KEYS: Final[Any] = bindparam("some_keys", expanding=True)
 IS_SESSION_ALIVE: Final = and_(sessions.c.ended.is_(None), sessions.c.deadline_ms > now_ms())
 """The condition that a session has neither ended nor passed its deadline."""
@@ -217,10 +202,10 @@ GRANT_KEYS: Final = (
         session=bindparam("a_session"),
         owner=bindparam("an_owner"),
         ended=None,
+        hold_details=bindparam("details"),
     )
 )
-"""The update that grants the locked rows `some_keys` to `a_session` and `an_owner` with token `a_token`."""
-GRANT_KEYS_WITH_DETAILS: Final = GRANT_KEYS.values(hold_details=bindparam("details"))
+"""The update that grants the locked rows `some_keys` to `a_session` and `an_owner`, with `a_token` and `details`."""
 
 
 def _has_no_row(table: Table, *conditions: ColumnElement[bool]) -> ColumnElement[bool]:
@@ -258,33 +243,36 @@ def _is_locked_now(key: ColumnElement[str], which: ColumnElement[bool]) -> Colum
     return look_up(key, build_hold_locking(which).where(IS_HOLDER_ALIVE))
 
 
-def _build_release_updates(*conditions: ColumnElement[bool]) -> dict[bool, Update]:
-    """Build the updates that release the matching holds, by the access to `holdfast_records`."""
-    end = (
+def _build_release(*conditions: ColumnElement[bool]) -> Update:
+    """Build the update that releases the matching holds, and leaves their session in the rows."""
+    return (
         update(locks)
         .where(*conditions)
         .values(ended="released")
         .returning(locks.c.key, locks.c.token, locks.c.session)
     )
-    return {False: end, True: end.values(session=DETAILS_AFTER_RELEASE)}
 
 
-RELEASE_ALL_HOLDS: Final = _build_release_updates(_is_locked_now(locks.c.key, IS_HELD_BY_SESSION))
-"""The updates that release all holds of `a_session`."""
+_RELEASE_ALL: Final = _build_release(_is_locked_now(locks.c.key, IS_HELD_BY_SESSION))
 # The index of the keys would lead to every version of a busy key's row that a long transaction keeps.
-RELEASE_ONE_HOLD: Final = _build_release_updates(
+_RELEASE_ONE: Final = _build_release(
     IS_THE_HOLD, _is_locked_now(unindexed(locks.c.key), IS_THE_HOLD)
 )
-"""The updates that release hold `a_token` of `a_session`."""
+RELEASE_ALL_HOLDS: Final = _RELEASE_ALL.values(session=DETAILS_AFTER_RELEASE)
+"""The update that releases all holds of `a_session`."""
+RELEASE_ONE_HOLD: Final = _RELEASE_ONE.values(session=DETAILS_AFTER_RELEASE)
+"""The update that releases hold `a_token` of `a_session`."""
+RELEASE_UNLESS_ATTEMPT: Final = _RELEASE_ONE.where(~IS_ATTEMPT)
+"""The update that releases that hold only if it is no `once` attempt."""
 LOCK_HOLD: Final = build_hold_locking(IS_THE_HOLD)
 """The query that locks and returns the keys of hold `a_token` of `a_session`, unless it has ended or been taken over."""
 
 LOCK_HELD_KEYS: Final = (
-    select_by_index(select(*LOCK_COLUMNS[False]), locks.c.key, SOME_KEYS)
+    select_by_index(select(locks), locks.c.key, SOME_KEYS)
     .with_hint(locks, "FORCE INDEX (PRIMARY)", "mysql")
     .with_for_update()
 )
-"""The query that locks and returns the rows of `some_keys`, in key order and without their details."""
+"""The query that locks and returns the rows of `some_keys`, in key order."""
 
 SET_LAST_HOLD: Final = (
     update(locks)

@@ -4,12 +4,10 @@ Tables are created on first use (`migration.py`, `mysql/tables.py`). `holdfast_s
 Times are milliseconds of the database's clock, so clients need not agree on the time. `sweeping.py` keeps the tables bounded.
 
 Before you store something new:
-* Workers of older releases use the same tables, and write rows without the columns that they do not know. So they grant a key
+* Workers of the previous release use the same tables, and write rows without the columns that they do not know. So they grant a key
   without clearing a new field of its row, which then seems to describe their hold. Store the hold's token in the field, and
   ignore the field if the row has another token, as `rows/details.py` does.
-* A role may lack the right to run DDL, so whatever was added later may be missing: today `ADDED_TABLES` and `EXTENSIONS`. A
-  statement that names a missing column or table fails, even for a plain lock. So select `LOCK_COLUMNS` and never all of `locks`,
-  and ask `can_share` or `can_use` (`rows/access.py`) before you use an added table.
+* A new column or table is added by `migration.py`, before a client's first call. No statement has to work without it.
 """
 
 from __future__ import annotations
@@ -82,7 +80,7 @@ locks = sa.Table(
 """The table with the current or last hold of each key.
 
 `ended` is null while the hold lasts as long as its session, and `never` for a row created only to be locked. After the end,
-`session` may hold details instead of an id (`holder_codec.py`). A table of an earlier release lacks `hold_details` (`EXTENSIONS`).
+`session` may hold details instead of an id (`holder_codec.py`).
 """
 holder_index = sa.Index("holdfast_locks_session", locks.c.session, locks.c.token)
 
@@ -120,7 +118,7 @@ sa.Index("holdfast_queue_number", queue.c.number)
 
 records = sa.Table(
     "holdfast_records",
-    sa.MetaData(),  # not part of `metadata`: `migration.py` creates it, if the role may
+    sa.MetaData(),  # not part of `metadata`, whose tables every release has created
     sa.Column("key", _KEY, primary_key=True),
     sa.Column("token", sa.BigInteger, nullable=False),
     sa.Column("digest", _TEXT),
@@ -145,7 +143,10 @@ due_index = sa.Index(
     sqlite_where=IS_IN_DUE_INDEX,
     info={"is_optional": True},
 )
-"""The index of open keys by their due mark (`due_rows.py`). A table of an earlier release lacks it until `add_due_index` runs."""
+"""The index of open keys by their due mark (`due_rows.py`).
+
+It only saves time, and a table may lack it: building it can take an hour, so `add_due_index` does that apart from the migration.
+"""
 
 generations = sa.Table(
     "holdfast_generations",
@@ -159,7 +160,7 @@ sa.Index("holdfast_generations_expiry", generations.c.expires_ms)
 
 shares = sa.Table(
     "holdfast_shares",
-    sa.MetaData(),  # one of the `EXTENSIONS`
+    sa.MetaData(),  # likewise
     sa.Column("group_id", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
     sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
     sa.Column("token", sa.BigInteger, primary_key=True, autoincrement=False),
@@ -190,12 +191,9 @@ class _Sequence(sa.Sequence):
 tokens = _Sequence("holdfast_tokens", metadata=metadata, start=1)
 numbers = _Sequence("holdfast_numbers", metadata=metadata, start=1)
 
-ADDED_TABLES: Final = (records, generations)
-"""The tables that later releases added. `migration.py` creates them, if the role may."""
-TABLES: Final = (*metadata.sorted_tables, *ADDED_TABLES)
+TABLES: Final = (*metadata.sorted_tables, records, generations)
+"""The tables that make a store complete. `shares` is not among them, because its absence is no sign of lost data."""
 DETAILS_COLUMN: Final = locks.c.hold_details.name
-EXTENSIONS: Final = (DETAILS_COLUMN, shares.name)
-"""The column and the table that shared locks need. A store is complete without them, so their absence is no sign of lost data."""
 SEQUENCES: Final = (tokens, numbers)
 ORIGIN: Final = "holdfast_origin"
 """The name of the domain that `postgresql/tables.py` describes, and of the procedure that `mysql/tables.py` does."""

@@ -20,7 +20,7 @@ from holdfast.stores.sql.losses import inspection, markers
 from holdfast.stores.sql.losses.witnesses import WitnessFile
 from holdfast.stores.sql.schema import migration, statements
 from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
-from holdfast.stores.sql.schema.statements import LOCK_COLUMNS, add_conflict_clause
+from holdfast.stores.sql.schema.statements import add_conflict_clause
 from holdfast.stores.sql.schema.tables import due_index, locks, queue, records, requests, store
 from holdfast.stores.sql.sqlite import pool, statistics, wake_sockets
 from holdfast.stores.sql.sqlite.engine import (
@@ -35,7 +35,7 @@ from holdfast.stores.sql.sqlite.tokens import NEXT_TOKEN
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from sqlalchemy import Connection, Engine, Row
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 
 TAG: Final = "holdfast_records_tag"
-"""The name of an empty index whose absence shows that `holdfast_records` was dropped. No earlier release creates it."""
+"""The name of an empty index whose absence shows that `holdfast_records` was dropped."""
 
 INDEXED_BYTES_MAX: Final = 256 << 20
 """The largest file to which a client adds an index. That blocks all writers, here for well under `LOCK_SECONDS`."""
@@ -128,7 +128,7 @@ class SqliteDialect(Dialect):
             sa.literal(0).label("token"), sa.literal(NEVER_HELD).label("ended")
         )
         return connection.execute(
-            self.build_upsert(locks, rows.where(sa.true()), "key").returning(*LOCK_COLUMNS[False])
+            self.build_upsert(locks, rows.where(sa.true()), "key").returning(*locks.c)
         ).all()
 
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
@@ -180,15 +180,12 @@ class SqliteDialect(Dialect):
 
     prepare_tables = staticmethod(migration.prepare_tables)
 
-    def extend_tables(self, connection: Connection) -> None:
-        missing = migration.list_missing_extensions(self.read_access(connection))
-        migration.extend_tables(connection, missing)
+    def list_objects(self, connection: Connection) -> frozenset[str]:
+        column = connection.exec_driver_sql(migration.SQLITE_DETAILS_IN_CATALOG).scalars()
+        return migration.list_tables(connection).union(column)
 
-    def read_access(self, connection: Connection) -> dict[str, bool | None]:
-        query = "SELECT name FROM pragma_table_info(?)"
-        found = self.list_objects(connection)
-        columns = connection.exec_driver_sql(query, (locks.name,)).scalars()
-        return migration.describe_access(found.union(columns))
+    def migrate_tables(self, connection: Connection, missing: Collection[str]) -> None:
+        migration.add_column_and_shares(connection, missing)
 
     def has_due_index(self, connection: Connection) -> bool:
         query = "SELECT 1 FROM sqlite_master WHERE name = ?"

@@ -26,11 +26,7 @@ from holdfast.stores.sql.dialect.fast_conditions import (
     SESSION,
     bind_request,
 )
-from holdfast.stores.sql.dialect.fast_path import (
-    UncontendedLocks,
-    has_current_tables,
-    is_plain_request,
-)
+from holdfast.stores.sql.dialect.fast_path import UncontendedLocks, is_plain_request
 from holdfast.stores.sql.rows import outcomes
 from holdfast.stores.sql.rows.details import HoldDetails, encode_details
 from holdfast.stores.sql.schema.holder_codec import decode_last_hold
@@ -77,8 +73,6 @@ class SqliteLocks(UncontendedLocks):
     def acquire(
         self, connection: Connection, run: BatchRunner, request: StoreAcquireRequest
     ) -> Granted | None:
-        if not has_current_tables(connection):
-            return None
         found = first_row(send(connection, _DECIDE, bind_request(connection, request)))
         if found is None:
             return None

@@ -3,8 +3,8 @@
 Once a session has had a waiter, its client listens on a datagram socket that is named after the session's public reference. A
 process that has freed a key sends the next waiter's number there. The names are Linux's abstract ones, which leave no file.
 
-Invariant: a datagram only brings a poll forward. Waiters still poll, because nothing arrives from an earlier release, from another
-network namespace, or on another system. `waiting.WakeupRecord` decides how often.
+Invariant: a datagram only brings a poll forward. Waiters still poll, because nothing arrives from another network namespace,
+or on another system. `waiting.WakeupRecord` decides how often.
 """
 
 from __future__ import annotations
