@@ -152,7 +152,7 @@ def read_statements(call):
     """Return the statements with which `call` is refused."""
     with pytest.raises(holdfast.Unsuitable, match="holdfast sql-schema") as refused:
         call()
-    return str(refused.value).partition("\n\n")[2]
+    return str(refused.value).partition("these statements: ")[2]
 
 
 @on("sqlite", *SERVERS, also=[FIRST])
@@ -174,6 +174,15 @@ def test_role_without_ddl_rights_is_refused_with_statements_after_which_the_same
         assert read_statements(lambda: worker.read_lock("k")) == statements
         assert site.list_columns() == before
         site.run_script(statements)
+        use_all_tables(worker)
+
+
+@on("postgres", "mysql")
+def test_command_that_locks_prints_statements_that_run_as_they_stand(site):
+    address, _ = site.add_role(WORKER)
+    refused = run("lock", "--endpoints", address, "k", "true")
+    site.run_script(refused.stderr.partition("these statements: ")[2])
+    with holdfast.connect_sync(address) as worker:
         use_all_tables(worker)
 
 

@@ -63,10 +63,15 @@ def describe_missing(missing: Collection[str]) -> str:
 
 
 def build_refusal(missing: Collection[str], denial: str, command: str, script: str) -> Unsuitable:
-    """Build the error for a role that may not add what is `missing`. Its message ends with the `script` that does."""
+    """Build the error for a role that may not add what is `missing`. Its message ends with the `script` that does.
+
+    The script is put on one line, because the commands and many logs escape line breaks, after which it could not be run.
+    """
+    statements = " ".join(line.strip() for line in script.splitlines())
     return Unsuitable(
         f"the lock tables are those of an earlier release, and need {describe_missing(missing)}, but {denial}. Have an "
-        f"administrator run the SQL that `{command}` prints, or the statements below. No worker needs a restart.\n\n{script}"
+        f"administrator migrate them; no worker then needs a restart. Run the SQL that `{command}` prints, or these "
+        f"statements: {statements}"
     )
 
 
