@@ -176,5 +176,4 @@ typescript:
   Grant: {schema: Grant, omit: [fence, mode, session, remaining_ms, previous_horizon, checkpoint, limit]}
   Previous: {schema: Previous, omit: [ended, floor, resolved]}
   Renewed: {schema: Renewed}
-  Periods: {schema: Periods, omit: [consistency, age_ms]}
   ClosedPage: {schema: ClosedPage, omit: [consistency, age_ms]}

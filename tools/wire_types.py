@@ -176,7 +176,7 @@ class SchemaBuilder:
         is_unset = field.default is msgspec.UNSET
         is_omitted = not field.required and (is_unset or struct.__struct_config__.omit_defaults)
         is_never_null = "set_by_nodes" in marks or (is_omitted and field.default is None)
-        is_required = "added_later" not in marks and ("set_by_nodes" in marks or not is_omitted)
+        is_required = "set_by_nodes" in marks or not is_omitted
         return is_required, self._convert(inspect_type(field.type), keep_null=not is_never_null)
 
     def _convert(self, kind: types.Type, *, keep_null: bool = True) -> Schema:

@@ -518,7 +518,7 @@ class AsyncClient(ClusterCalls):
 
         Raises:
             TypeError: The function is neither a `once` handler with `recover` nor a `payment` handler with `find`.
-            Unsuitable: The store is Redis, or a cluster below format level 8.
+            Unsuitable: The store is Redis.
         """
         from holdfast.once import find_once_function
 
@@ -566,7 +566,7 @@ class AsyncClient(ClusterCalls):
             ValueError: An option is invalid.
             Unreachable: No node responded in time. What the pass has settled stays settled.
             UnknownOutcome: No node responded in time, and the last key may or may not have been settled.
-            Unsuitable: The store is Redis, or a cluster below format level 8.
+            Unsuitable: The store is Redis.
         """
         from holdfast.once.passes import TaskDriver, link_async_client
         from holdfast.once.reconcile import bind_functions, parse_options

@@ -137,7 +137,7 @@ class Grant:
             raise AttributeError(
                 "only the grant of a `once` handler has an idempotency_key; use holdfast.fencing.idempotency"
             )
-        # Equal to the field in a node's grant, which older nodes do not send.
+        # Equal to the field in a node's grant. The other stores do not send that field.
         return derive_attempt_key(self.key, self._hold.response.attempt.generation)
 
     def mark_failed(self) -> None:

@@ -65,7 +65,7 @@ LIST_LIMIT_MAX: Final = 1_000
 INTEGER_MAX: Final = 2**53 - 1
 """The largest integer that every JSON reader keeps exactly."""
 
-# Event records get no new members, because earlier versions would reject an export that has them.
+# Event records get no new members, because the previous release would reject an export that has them.
 REASON_FAILED: Final = "failed"
 """The `reason` of the event that records the release of a failed hold."""
 REASON_PENDING: Final = "pending"
@@ -176,7 +176,7 @@ def normalize_prefix(text: str) -> str:
 
 
 def read_error_name(result: str) -> str | None:
-    """Return the name of the final error in `result`, or None. Clients use this, because older nodes stored any spelling."""
+    """Return the name of the final error in `result`, or None. Clients use this, because stored results may have any spelling."""
     return stored_error_name(normalize_prefix(result))
 
 
@@ -297,9 +297,7 @@ def document(name: str | None = None, **keywords: Any) -> msgspec.Meta:
 
 _T = TypeVar("_T")
 SetByNodes = Annotated[_T, msgspec.Meta(extra={"set_by_nodes": True})]
-"""A response field that a current node never leaves None or unset, although an older node or another store may."""
-AddedLater = Annotated[_T, msgspec.Meta(extra={"added_later": True})]
-"""A response field that the schema does not require, because older nodes omit the field."""
+"""A response field that a node never leaves None or unset, although another store may."""
 
 _CONTROL: Final = r"\u0000-\u001f\u007f-\u009f"
 _PRINTABLE: Final = document(minLength=1, pattern=f"^[^{_CONTROL}]+$")
@@ -367,7 +365,7 @@ Operator = Annotated[NotBlank, document("Operator", maxLength=OPERATOR_BYTES_MAX
 NodeName = Annotated[str, document("NodeName", pattern="^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$")]
 """The unique name of a node."""
 ClusterId = Annotated[str, document("ClusterId", pattern="^[0-9a-f]{32}$")]
-"""The id that distinguishes a cluster from another cluster at the same address, from format level 9 on.
+"""The id that distinguishes a cluster from another cluster at the same address.
 
 Send the last id that you received whenever you open a session. Another cluster then refuses every client's attempts on the
 keys that you may acquire, with `cluster_replaced`, and omits its own id, until an operator starts or ends a verification
@@ -393,7 +391,7 @@ class EventGap(msgspec.Struct, frozen=True):
 
 
 class DoubtView(msgspec.Struct, frozen=True, gc=False):
-    """The details of a key that is delayed, in doubt or pending. Absent in refusals, and below format level 8."""
+    """The details of a key that is delayed, in doubt or pending. Absent in refusals."""
 
     age_ms: Milliseconds
     """The time since the end of the last hold that may have had an effect."""
@@ -429,7 +427,7 @@ class DoubtSummary(msgspec.Struct, frozen=True):
     pending: Count
     """Pending keys that are not yet due."""
     oldest_age_ms: Count | None
-    """The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one; null below format level 8."""
+    """The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one."""
 
 
 class AttemptDetails(msgspec.Struct, frozen=True, gc=False):
@@ -445,7 +443,7 @@ class AttemptDetails(msgspec.Struct, frozen=True, gc=False):
     generation: Token | None = None
     """Only for an attempt at a key that was reopened with `new_idempotency_key`. It changes `idempotency_key`."""
     doubt_age_ms: Milliseconds | None = None
-    """With `recovering`, from format level 8 on: `age_ms` of the `Doubt`."""
+    """With `recovering`: `age_ms` of the `Doubt`."""
     doubt_later_attempts: Count = 0
     """With `doubt_age_ms`: `later_attempts` of the `Doubt`."""
     doubt_check_after_ms: Milliseconds | None = None
@@ -458,7 +456,7 @@ class AttemptDetails(msgspec.Struct, frozen=True, gc=False):
     idempotency_key: Annotated[str, document(format="uuid")] | None = None
     """Only for an attempt: the idempotency key to send to the payment provider.
 
-    The value is the same in every attempt at the first key, until `generation` changes. Nodes of release 0.1 omit the field.
+    The value is the same in every attempt at the first key, until `generation` changes.
     """
     doubt_first_age_ms: Milliseconds | None = None
     """Only for a payment: the time since its first attempt, if known."""

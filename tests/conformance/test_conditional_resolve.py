@@ -75,7 +75,7 @@ async def test_once_key_that_became_pending_is_resolved_only_after_another_read(
     assert await resolve(hf, now)
 
 
-async def test_request_of_an_older_client_resolves_a_pending_key(site, raw, key):
+async def test_request_without_the_field_pending_resolves_a_pending_key(site, raw, key):
     payment = Payment(site.workers["blocking"], key)
     for has_marker in (False, True):
         await asyncio.to_thread(payment.call, holdfast.Processing(600))

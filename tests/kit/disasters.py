@@ -27,10 +27,9 @@ async def take_data_away(cluster: LocalCluster) -> Path:
     return cluster.data_dir("n1").parent.rename(tempfile.mkdtemp(dir=cluster.directory))
 
 
-async def found_again(cluster: LocalCluster, settings: str = "") -> Path:
-    """Replace a running cluster with an empty one that has extra `settings`, and return the old data's directory."""
+async def found_again(cluster: LocalCluster) -> Path:
+    """Replace a running cluster with an empty one, and return the old data's directory."""
     old = await take_data_away(cluster)
-    cluster.config_path.write_text(f"{cluster.config_path.read_text()}{settings}\n")
     for name in cluster.names:
         await cluster.start_without_waiting(name, "--bootstrap")
     for name in cluster.names:

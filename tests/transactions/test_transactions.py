@@ -19,9 +19,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import holdfast
 from holdfast.contrib.celery import OnceTask, client_of
-from kit.cluster import run_in_background
 from kit.mysql import to_sqlalchemy_url
-from kit.waiting import block_until
 
 from ..contrib.celery_tasks.test_celery_outcomes import payments
 
@@ -223,19 +221,6 @@ def roll_back_then_commit(shop, **options):
 def test_retry_after_rollback_books_the_first_charge(shop, options, caplog):
     roll_back_then_commit(shop, **options)
     assert not warnings_in(caplog)
-
-
-@only_django
-def test_result_waits_for_commit_below_format_level_8(kind, new_cluster):
-    cluster = new_cluster(nodes=1, settings="format_level_max: 7")
-    with (
-        run_in_background(cluster),
-        open_shop(kind, "sqlite:///:memory:", cluster.endpoints) as shop,
-    ):
-        block_until(lambda: '"format_level": 7' in cluster.log(cluster.names[0]))
-        roll_back_then_commit(shop)
-        with pytest.raises(holdfast.Unsuitable):
-            shop.define(keep=True)("other")
 
 
 @only_django

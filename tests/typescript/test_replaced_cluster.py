@@ -30,30 +30,16 @@ async def start_payer(project, endpoints, token):
     assert errors.count(b"it lacks those records, and has other fences") == 1
 
 
-@pytest.mark.parametrize(
-    ("token", "settings"),
-    [
-        ("", ""),
-        ("a-token-of-the-workers", ""),
-        ("", "format_level_max: 8"),
-        ("", "format_level_max: 9"),
-    ],
-    ids=[
-        "one client",
-        "a client for each message",
-        "nodes without an id",
-        "nodes that take no time",
-    ],
-)
+@pytest.mark.parametrize("token", ["", "a-token"], ids=["one client", "a client for each message"])
 async def test_worker_is_refused_by_an_empty_cluster_until_an_operator_accepts_it(
-    project, new_cluster, token, settings
+    project, new_cluster, token
 ):
     async with (
         new_cluster(nodes=1) as cluster,
         start_payer(project, cluster.endpoints, token) as deliver,
     ):
         assert [await deliver(1), await deliver(1)] == ["charged", "duplicate"]
-        await found_again(cluster, settings)
+        await found_again(cluster)
         assert [await deliver(1), await deliver(2)] == ["ClusterReplaced"] * 2
         async with holdfast.connect(cluster.endpoints) as operator:
             await operator.start_verification(reason="no backup", operator="olga")

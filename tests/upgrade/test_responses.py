@@ -1,6 +1,6 @@
-"""Tests that responses of older nodes, newer nodes and proxies decode into the declared types.
+"""Tests that responses of the previous release, newer nodes and proxies decode into the declared types.
 
-Each file in `fixtures/reports` is the report of a one-node cluster that ran the commit in the file's name.
+The file in `fixtures/reports` is the report of a one-node cluster that ran the commit in the file's name.
 """
 
 from __future__ import annotations
@@ -10,7 +10,10 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
+import holdfast
 from holdfast.cli.cluster.status_watch import format_status_line
 from holdfast.connection.error_responses import error_from_response, response_from_http
 from holdfast.errors import NotAllowed
@@ -21,8 +24,8 @@ from holdfast.protocol.decoding import decode_response
 from holdfast.results.reports import parse_node_report
 
 
-def read_report(release="ef995336"):
-    return json.loads((Path(__file__).parents[1] / f"fixtures/reports/{release}.json").read_bytes())
+def read_report():
+    return json.loads((Path(__file__).parents[1] / "fixtures/reports/dc8def61.json").read_bytes())
 
 
 def run_checks(body):
@@ -30,20 +33,11 @@ def run_checks(body):
     return {each.check for each in diagnose(poll, poll, now_ms=0)}
 
 
-@pytest.mark.parametrize(
-    ("release", "checks"),
-    [
-        ("b3ce5fc", set()),
-        ("4c5322a", {"doubts"}),
-        ("cc0b7a0", {"doubts", "limits"}),
-        ("ef995336", {"doubts", "limits", "snapshots"}),
-    ],
-)
-def test_report_of_an_older_release_gets_only_the_checks_for_which_it_has_data(release, checks):
-    body = read_report(release)
-    assert run_checks(body) & {"doubts", "limits", "snapshots", "backups", "reconcilers"} == checks
+def test_report_of_the_previous_release_gets_the_checks_of_every_section():
+    body = read_report()
+    assert run_checks(body) >= {"doubts", "limits", "snapshots", "backups"}
     report = parse_node_report(body, 0.0, 0.0)
-    assert report.raw == read_report(release)
+    assert report.raw == read_report()
     assert format_status_line({}, {"url": report}).startswith("leader n1, term ")
 
 
@@ -69,6 +63,26 @@ def test_report_with_a_missing_or_invalid_field_raises_an_error_that_names_the_f
     del body["peers"]
     with pytest.raises(KeyError, match="peers"):
         run_checks(body)
+
+
+async def test_invalid_report_is_the_error_of_its_endpoint_alone():
+    valid = read_report()
+    invalid = {name: each for name, each in valid.items() if name != "usage"}
+
+    def serve(body):
+        async def respond(request):
+            return web.json_response(body)
+
+        return RawTestServer(respond)
+
+    async with serve(valid) as one, serve(invalid) as other:
+        urls = [f"http://127.0.0.1:{server.port}" for server in (one, other)]
+        async with holdfast.connect(urls) as hf:
+            report, error = (await hf.reports()).values()
+    assert report.raw == valid
+    assert isinstance(error, holdfast.Unsuitable)
+    assert urls[1] in str(error)
+    assert "`usage`" in str(error)
 
 
 def test_error_of_a_proxy_with_fields_of_other_types_keeps_its_status_and_text():

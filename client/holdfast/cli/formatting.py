@@ -131,7 +131,7 @@ def describe_state(closed: holdfast.Closure) -> str:
 
 
 def add_payment_field(raw: Mapping[str, Any], closed: holdfast.Closure) -> Mapping[str, Any]:
-    """Return a closed key's JSON object with the field `payment`, which SQL stores and older nodes do not send."""
+    """Return a closed key's JSON object with the field `payment`, which SQL stores do not send."""
     payment = None if "payment" in raw else describe_payment(closed)
     return raw if payment is None else {**raw, "payment": msgspec.to_builtins(payment)}
 

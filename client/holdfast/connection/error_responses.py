@@ -64,10 +64,3 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
         first = body.first_revision or 0
         return errors.NoLongerKept(message, **common, first_revision=first)
     return errors.Refused(message, **common)
-
-
-def is_unsupported_field(refusal: errors.Refused, field: str) -> bool:
-    """Return whether a request with a valid `field` was refused because the node or the cluster's format level is too old."""
-    is_old_node = isinstance(refusal, errors.BadRequest) and refusal.field == field
-    is_old_level = refusal.code == wire.Code.CONFLICT and "format level" in refusal.detail
-    return is_old_node or is_old_level

@@ -468,8 +468,8 @@ class LockedTask(_LockingTask):
             time 0  the task's process is killed, or the task has sent its retry and not yet released its lock
             time 1  the message arrives, and meets that lock; it is the only message left
 
-        A holder's label cannot rule that out: an older worker sets none, and on a cluster a thread that already holds a lock
-        shows the note of that one, which may name another task. So a message that may have run before is never dropped.
+        A holder's label cannot rule that out: on a cluster, a thread that already holds a lock shows the note of that one, which
+        may name another task. So a message that may have run before is never dropped.
         """
         request = self.request
         is_redelivered = (request.delivery_info or {}).get("redelivered")

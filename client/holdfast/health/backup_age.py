@@ -21,9 +21,9 @@ ADVICE: Final = (
 
 def check_backups(poll: ClusterPoll) -> list[Finding]:
     """Report the age of the cluster's last backup, as known to the ready node with the highest applied index."""
-    reports = [view for view in poll.views if view.ready and view.backups is not None]
+    reports = [view for view in poll.views if view.ready]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
-    if newest is None or newest.backups is None:
+    if newest is None:
         return []
     if (age_ms := newest.backups.age_ms) is None:
         if not (newest.locks.grants_total or newest.locks.done or newest.locks.in_doubt):

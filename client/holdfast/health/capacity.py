@@ -1,7 +1,6 @@
 """The health checks that warn before a limit, the history budget or a disk is full.
 
-Advice that includes a command ends with it, so that it can be copied. Older nodes report less, and are checked as far as
-their reports allow.
+Advice that includes a command ends with it, so that it can be copied.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from holdfast.health.finding import Finding, Severity
-from holdfast.protocol.cluster.node_report import LimitUsage, NodeReportView
+from holdfast.protocol.cluster.node_report import LimitUsage
 from holdfast.results.parsing import parse_history_gap
 from holdfast.results.reports import view_of
 
@@ -51,21 +50,18 @@ _ALTERNATIVE_BY_LIMIT: Final = {
 
 def check_limits(poll: ClusterPoll) -> list[Finding]:
     """Warn of each replicated limit, quota and node limit that is nearly reached. Caches never warn."""
-    reports = [view for view in poll.views if view.limits is not None]
-    if not reports:
+    if not (reports := poll.views):
         return []
-    newest = max(reports, key=lambda view: (view.usage is not None, view.applied_index))
-    changeable = newest.limits is not None and newest.limits.changeable
-    replicated = [each for each in _list_usage(newest) if each.kind == "replicated"]
+    newest = max(reports, key=lambda view: view.applied_index)
     findings = [
-        _warn_of_replicated_limit(each, changeable=changeable)
-        for each in replicated
-        if _is_nearly_full(each.used, each.maximum)
+        _warn_of_replicated_limit(each)
+        for each in newest.usage
+        if each.kind == "replicated" and _is_nearly_full(each.used, each.maximum)
     ]
     findings += [
         _warn_of_node_limit(view.node, each)
         for view in reports
-        for each in _list_usage(view)
+        for each in view.usage
         if each.kind == "node" and _is_nearly_full(each.used, each.maximum)
     ]
     seen = f"every limit is less than {USAGE_PERCENT_WARNING} % used"
@@ -77,7 +73,7 @@ def check_history_budget(poll: ClusterPoll) -> list[Finding]:
     findings = []
     for report in poll.reports:
         history = view_of(report).history
-        if history is None or not _is_nearly_full(history.bytes, history.bytes_max):
+        if not _is_nearly_full(history.bytes, history.bytes_max):
             continue
         needed, budget = history.needed_bytes, history.bytes_max
         if needed <= budget:
@@ -101,8 +97,7 @@ def check_history_damage(poll: ClusterPoll) -> list[Finding]:
     """Warn of each node whose history is damaged, or has lost events to damage."""
     findings = []
     for report in poll.reports:
-        if (history := view_of(report).history) is None:
-            continue
+        history = view_of(report).history
         if history.damaged:
             seen = "the history is damaged; locks and done records are not affected"
             advice = "the node salvages it with its next snapshot. If this persists, read its log; check its disk"
@@ -143,25 +138,11 @@ def _is_nearly_full(used: int, maximum: int) -> bool:
     return used * 100 >= maximum * USAGE_PERCENT_WARNING
 
 
-def _list_usage(view: NodeReportView) -> list[LimitUsage]:
-    """Return the `usage` of a node's report, or derive it from the counts of an older node."""
-    locks, limits = view.locks, view.limits
-    if view.usage is not None or limits is None:
-        return view.usage or []
-    derived = [
-        LimitUsage("done_max", "replicated", locks.done + locks.attempts, limits.done_max),
-        LimitUsage("done_bytes_max", "replicated", locks.done_bytes, limits.done_bytes_max),
-        LimitUsage("redis_keys_max", "replicated", locks.redis_keys, limits.redis_keys_max),
-        LimitUsage("redis_bytes_max", "replicated", locks.redis_bytes, limits.redis_bytes_max),
-    ]
-    return [each for each in derived if each.maximum]
-
-
-def _warn_of_replicated_limit(usage: LimitUsage, *, changeable: bool) -> Finding:
+def _warn_of_replicated_limit(usage: LimitUsage) -> Finding:
     name = usage.limit
     check = _CHECK_BY_LIMIT.get(name, "limits")
     effect = _EFFECT_BY_LIMIT.get(name, _EFFECT_BY_CHECK[check])
-    advice = "raise the limit" if changeable else "upgrade every node and then raise the limit"
+    advice = "raise the limit"
     if name in _ALTERNATIVE_BY_LIMIT:
         advice = f"{_ALTERNATIVE_BY_LIMIT[name]}, or {advice}"
     advice += f": holdfast limits set {name}={_suggest_maximum(usage)}"

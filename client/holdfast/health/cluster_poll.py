@@ -52,7 +52,7 @@ def find_members(poll: ClusterPoll) -> set[str]:
 
 
 def find_member_details(poll: ClusterPoll) -> dict[str, MemberView]:
-    """Return each member's `http` and `raft` addresses and whether it `votes`, as far as they are reported."""
+    """Return each member's `http` and `raft` addresses and whether it `votes`."""
     best = find_best_informed(poll)
     return {} if best is None else {each.name: each for each in view_of(best).members}
 
@@ -92,7 +92,7 @@ def is_refused_duplicate(poll: ClusterPoll, report: NodeReport) -> bool:
 
 
 def _has_excluded_itself(report: NodeReport) -> bool:
-    return report.node in (view_of(report).refused_directories or {})
+    return report.node in view_of(report).refused_directories
 
 
 def _find_ready_nodes(poll: ClusterPoll) -> set[str]:
@@ -109,22 +109,16 @@ def find_rolled_back_nodes(poll: ClusterPoll) -> set[str]:
 
 
 def find_unadmitted_nodes(poll: ClusterPoll) -> set[str]:
-    """Return the responding voters whose data directory was wiped or replaced, so that the cluster does not recognize it.
-
-    Peers report such voters. With older peers that do not, a voter counts if it is at term 0 although the cluster has had a leader.
-    """
+    """Return the responding voters whose data directory was wiped or replaced, so that the cluster does not recognize it."""
     best = find_best_informed(poll)
     if best is None:
         return set()  # perhaps all of them are new
     reported = _find_refused(poll, "another data directory")
     accepted = {peer.name for peer in view_of(best).peers if peer.connected}
-    is_older_version = view_of(best).refused_directories is None
     return {
         report.node
         for report in poll.reports
-        if report.leader is None
-        and not _has_excluded_itself(report)
-        and (report.node in reported or (view_of(report).term == 0 and is_older_version))
+        if report.leader is None and not _has_excluded_itself(report) and report.node in reported
     } & (find_voters(poll) - accepted)
 
 
@@ -133,7 +127,7 @@ def _find_refused(poll: ClusterPoll, verdict: str) -> set[str]:
     refused = {
         name
         for report in poll.reports
-        for name, reported in (view_of(report).refused_directories or {}).items()
+        for name, reported in view_of(report).refused_directories.items()
         if reported == verdict
     }
     return refused - _find_ready_nodes(poll)

@@ -53,8 +53,7 @@ def check_config_concerns(poll: ClusterPoll) -> list[Finding]:
     """Warn of the cluster.yml problems that nodes report. Nodes with the same problem in the same settings share one warning."""
     nodes_by_concern: dict[tuple[str, str], list[str]] = {}
     for report in poll.reports:
-        concerns = config.concerns if (config := view_of(report).config) else {}
-        for kind, settings in concerns.items():
+        for kind, settings in view_of(report).config.concerns.items():
             nodes_by_concern.setdefault((kind, ", ".join(settings)), []).append(report.node)
     return [
         Finding("cluster.yml", "warning", tuple(nodes), f"{seen}: {settings}", advice)

@@ -11,7 +11,7 @@ from dataclasses import asdict, replace
 from itertools import combinations
 from typing import Any, Final
 
-from holdfast.errors import HoldfastError, Refused
+from holdfast.errors import HoldfastError, Refused, Unsuitable
 from holdfast.health.availability import check_availability
 from holdfast.health.backup_age import check_backups
 from holdfast.health.capacity import (
@@ -155,8 +155,9 @@ def _advise_on_error(error: HoldfastError) -> str:
     """Return advice for a node whose status request failed."""
     if (denial := classify_denial(error)) is not None:
         return f"the node may be healthy, but {denial.summary}: {denial.remedy}"
-    if isinstance(error, Refused) and error.code == Code.NOT_FOUND:
-        return "the node may be healthy but is too old to send a health report; upgrade it, or check /v1/cluster"
+    is_unknown_path = isinstance(error, Refused) and error.code == Code.NOT_FOUND
+    if is_unknown_path or isinstance(error, Unsuitable):
+        return "check that the address leads to a node, and that it runs this release or the previous one"
     return "check the node's log; start the node or fix its network connection"
 
 
@@ -209,13 +210,12 @@ def _check_disks(poll: ClusterPoll) -> list[Finding]:
 
 def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
     """Warn if Redis databases are not isolated as their users may expect."""
-    reports = [view for view in poll.views if view.redis_databases]
+    reports = poll.views
     newest = max(reports, key=lambda view: view.applied_index, default=None)
-    if newest is None or newest.redis_databases is None:
+    if newest is None:
         return []
-    databases = [view.redis_databases for view in reports if view.redis_databases]
     findings, mode = [], newest.redis_databases.mode
-    in_use = sorted({number for each in databases for number in each.in_use})
+    in_use = sorted({number for view in reports for number in view.redis_databases.in_use})
     if mode == "shared" and len(in_use) > 1:
         seen = (
             f"Redis databases {', '.join(map(str, in_use))} are in use and share one set of locks"
@@ -231,7 +231,7 @@ def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
     ]
     if differing and (in_use or any(view.locks.redis_keys for view in reports)):
         seen = f"Redis databases are {mode}, although cluster.yml says otherwise"
-        advice = "the mode changes at format level 6, once no lock under redis-db/ is held; see the node's log"
+        advice = "the mode changes once no lock under redis-db/ is held; see the node's log"
         findings.append(Finding("redis databases", "warning", tuple(differing), seen, advice))
     return findings
 
@@ -256,7 +256,7 @@ def _list_compared_settings(poll: ClusterPoll) -> list[str]:
     """Return the sorted names of the reported settings that should be equal on all nodes."""
     names = {name for report in poll.reports for name in view_of(report).settings}
     names.discard("format_level_max")  # it differs during every upgrade, and has its own check
-    if any(view.limits and view.limits.changeable for view in poll.views):
+    if any(view.limits.changeable for view in poll.views):
         names.discard("limits")  # they are replicated, so only a lagging node differs
     return sorted(names)
 
@@ -278,8 +278,7 @@ def _judge_differing_setting(poll: ClusterPoll, setting: str) -> tuple[Severity,
     restart = "give all nodes the same cluster.yml, and restart those whose file changed"
     if setting == "limits":
         return "bad", f"{restart}; nodes with different limits or quotas refuse each other"
-    can_reload = all(view_of(each).config for each in poll.reports)
-    if can_reload and setting in _RELOADED_SETTINGS:
+    if setting in _RELOADED_SETTINGS:
         return "warning", "give all nodes the same cluster.yml, then run: holdfast reload"
     return "warning", restart
 
@@ -304,7 +303,7 @@ def _differs_only_between_versions(poll: ClusterPoll, setting: str) -> bool:
 
 def _check_config_files(poll: ClusterPoll) -> list[Finding]:
     """Report nodes whose cluster.yml is outdated or was refused, and note a secret rotation in progress."""
-    configs = {each.node: config for each in poll.reports if (config := view_of(each).config)}
+    configs = {each.node: view_of(each).config for each in poll.reports}
     nodes_by_limits: dict[str, list[str]] = {}
     for node, config in configs.items():
         if config.outdated_limits:
@@ -429,10 +428,8 @@ def _check_leader_changes_and_stalls(first: ClusterPoll, second: ClusterPoll) ->
 
 
 def _has_seen_election(earlier: NodeReport, later: NodeReport) -> bool:
-    """Return whether a node has seen a new leader between two reports. An older node's counter also rises when a link flaps."""
-    before, after = view_of(earlier), view_of(later)
-    is_same_leadership = (after.term, after.leader) == (before.term, before.leader)
-    return after.leader_changes > before.leader_changes and not is_same_leadership
+    """Return whether a node has seen a new leader between two reports."""
+    return view_of(later).leader_changes > view_of(earlier).leader_changes
 
 
 def _build_ok_finding(poll: ClusterPoll, check: str, seen: str) -> list[Finding]:

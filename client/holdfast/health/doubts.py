@@ -79,13 +79,10 @@ class Doubts:
 
 
 def count_reported_doubts(poll: ClusterPoll) -> Doubts | None:
-    """Return the counts of in-doubt and pending keys from the most up-to-date node, or None if no node reports counts."""
-    reports = [view for view in poll.views if view.locks.in_doubt is not None]
-    if not reports:
+    """Return the counts of in-doubt and pending keys from the most up-to-date node, or None if no node has responded."""
+    if not poll.reports:
         return None
-    newest = max(reports, key=lambda view: (view.applied_index, view.doubts is not None))
-    if (counts := newest.doubts) is None:  # an older node
-        return Doubts(newest.locks.in_doubt or 0)
+    counts = max(poll.views, key=lambda view: view.applied_index).doubts
     age = ms_to_seconds(counts.oldest_age_ms) if counts.in_doubt else None
     return Doubts(counts.in_doubt, counts.overdue, counts.pending, age)
 
@@ -158,7 +155,7 @@ def _describe_key(closed: Closure, now: datetime) -> KeyInDoubt:
         age = doubt.age if doubt.later_age is None else doubt.later_age
         return KeyInDoubt(closed.key, age, None, overdue=True)
     ages = [] if doubt is None else [doubt.age]
-    # A repeated body restarts the store's age, and older nodes have none.
+    # A repeated body restarts the store's age.
     if closed.ended_at is not None and (doubt is None or doubt.later_attempts):
         ages.append(max(0.0, round((now - closed.ended_at).total_seconds(), 3)))
     return KeyInDoubt(closed.key, max(ages, default=None), closed.error, overdue=False)

@@ -16,7 +16,7 @@ def check_incarnation(poll: ClusterPoll) -> list[Finding]:
     above = {
         report.node: found
         for report in poll.reports
-        if (found := view_of(report).incarnation) and found.of_tokens > found.configured
+        if (found := view_of(report).incarnation).of_tokens > found.configured
     }
     if not above:
         return []

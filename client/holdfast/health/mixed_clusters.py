@@ -7,7 +7,7 @@ Names do not suffice, because most clusters keep the default name. Two nodes are
 * Both are ready, and know no data directory in common. A cluster has no id before its first session, but each of its ready
   nodes knows the directory of its leader.
 
-A node that has not joined, or is too old to report ids, is therefore compared by its cluster's name alone.
+A node that has not joined is therefore compared by its cluster's name alone.
 """
 
 from __future__ import annotations

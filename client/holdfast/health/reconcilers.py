@@ -39,9 +39,9 @@ UNCOVERED_ADVICE: Final = (
 
 
 def find_reported_summary(poll: ClusterPoll) -> ReconcilerSummary | None:
-    """Return the reconciler heartbeats reported by the most up-to-date undamaged node, or None if no node reports any."""
+    """Return the reconciler heartbeats reported by the most up-to-date undamaged node, or None if there is no such node."""
     damaged = find_damaged_nodes(poll)
-    reports = [view for view in poll.views if view.reconcilers and view.node not in damaged]
+    reports = [view for view in poll.views if view.node not in damaged]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
     return None if newest is None else newest.reconcilers
 

@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
     from holdfast.results.reports import NodeReport
 
-SLOW_MEDIAN_MS: Final = 25
-"""The median sync duration from which the disk of a node that reports no `timing` counts as slow."""
 
 BAD_SYNC_MS: Final = 100
 """The sync duration above which a slow disk is critical, because it reaches the heartbeat interval."""
@@ -28,17 +26,9 @@ _SYMPTOM_CHECKS: Final = frozenset({"disk", "stalls", "lag"})
 
 def explain_slow_disks(findings: Sequence[Finding], poll: ClusterPoll) -> list[Finding]:
     """Add findings about slow disks and raised election timeouts, and drop the findings that are only symptoms of a slow disk."""
-    slow = {each.node: ms for each in poll.reports if (ms := _measure_slow_sync_ms(each))}
+    slow = {view.node: ms for view in poll.views if (ms := view.timing.slow_sync_ms)}
     remaining = [each for each in findings if not _is_symptom(each, slow, poll)]
     return [*_check_slow_disks(poll, slow), *_check_timeouts(poll, slow), *remaining]
-
-
-def _measure_slow_sync_ms(report: NodeReport) -> int:
-    """Return the usual sync duration of a node whose disk is persistently slow, or 0."""
-    if timing := view_of(report).timing:
-        return timing.slow_sync_ms
-    median_ms = view_of(report).syncs.median_us // 1000
-    return median_ms if median_ms >= SLOW_MEDIAN_MS else 0
 
 
 def _is_symptom(finding: Finding, slow: Mapping[str, int], poll: ClusterPoll) -> bool:
@@ -68,20 +58,16 @@ def _rate(sync_ms: int) -> Severity:
 
 
 def _describe_slow_disk(report: NodeReport, sync_ms: int) -> Finding:
-    timing = view_of(report).timing
     if report.leader != report.node:
         seen = f"the disk is slow: fsync takes {sync_ms} ms, which delays requests at this node"
-        if timing is not None and timing.slow_disk_transfers:
+        if view_of(report).timing.slow_disk_transfers:
             seen += "; it has transferred its leadership to a faster node"
         return Finding("disk", _rate(sync_ms), (report.node,), seen, _MOVE_ADVICE)
     seen = f"the leader's disk is slow: fsync takes {sync_ms} ms, which can delay every grant"
-    if timing is None:
-        advice = f"run: holdfast step-down. Then {_MOVE_ADVICE}"
-    else:
-        advice = (
-            f"{_MOVE_ADVICE}. The node transfers its leadership once its followers commit three times as fast; "
-            "to transfer it now, run: holdfast step-down"
-        )
+    advice = (
+        f"{_MOVE_ADVICE}. The node transfers its leadership once its followers commit three times as fast; "
+        "to transfer it now, run: holdfast step-down"
+    )
     return Finding("disk", _rate(sync_ms), (report.node,), seen, advice)
 
 
@@ -89,7 +75,7 @@ def _check_timeouts(poll: ClusterPoll, slow: Mapping[str, int]) -> list[Finding]
     """Report the nodes whose timeouts have backed off, grouped by cause."""
     by_cause: dict[tuple[str, str], dict[str, int]] = {}
     for report in poll.reports:
-        if (timing := view_of(report).timing) and timing.backoff_ms:
+        if (timing := view_of(report).timing).backoff_ms:
             timeouts_ms = by_cause.setdefault(_find_backoff_cause(report, timing, slow), {})
             timeouts_ms[report.node] = timing.quorum_check_ms
     findings = []

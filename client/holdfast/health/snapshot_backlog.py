@@ -13,9 +13,8 @@ if TYPE_CHECKING:
 
 def check_snapshots(poll: ClusterPoll) -> list[Finding]:
     """Report the nodes whose last snapshot failed, and the nodes that are throttling new requests."""
-    reports = [each for each in poll.views if each.backlog is not None]
-    backlogs = {each.node: each.backlog for each in reports if each.backlog}
-    failing = {node: each for node, each in backlogs.items() if each.failure is not None}
+    reports = poll.views
+    failing = {each.node: each.backlog for each in reports if each.backlog.failure is not None}
     findings = [_describe_failure(node, backlog) for node, backlog in failing.items()]
     by_cause: dict[tuple[str, str | None], list[NodeReportView]] = {}
     for report in reports:

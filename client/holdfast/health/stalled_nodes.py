@@ -1,4 +1,4 @@
-"""The findings of `holdfast doctor` about nodes that refuse requests because their disk or log output hangs."""
+"""The findings of `holdfast doctor` about nodes that refuse requests because their disk or event loop hangs."""
 
 from __future__ import annotations
 
@@ -18,16 +18,12 @@ _REMEDIES: Final = {
         "check the volume of its data directory and the kernel log (dmesg); the node resumes when the disk returns. "
         "If the disk is lost, start the node on a new one and run: holdfast replace-node {node}"
     ),
-    StallCause.LOG: (
-        "check the log collector that reads its standard error, or the disk of its log file; "
-        "the node resumes when the write returns"
-    ),
     StallCause.OTHER: (
         "check its machine for swapping and a lack of CPU time; node_stalled in its log names the blocked call. "
         "Restart the node if this lasts"
     ),
 }
-_CHECK_NAMES: Final = {StallCause.DISK: "disk", StallCause.LOG: "log", StallCause.OTHER: "stalls"}
+_CHECK_NAMES: Final = {StallCause.DISK: "disk", StallCause.OTHER: "stalls"}
 _CHECKS_OF_ALL_NODES: Final = frozenset({"majority", "lag", "disk"})
 """The checks whose good result would contradict a stall, because a stalled node sends no report."""
 

@@ -1,7 +1,6 @@
 """The check of `holdfast doctor` that all nodes run the same software.
 
-A version number alone does not identify the software: the builds of 0.1.0 support format levels up to 2, 4 or 7.
-So the check also compares the highest log format level that each node supports.
+The check also compares the highest log format level that each node supports, because `format_level_max` can lower that level.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
     time 1  a task gets the same value from JSON as "eu", and locks "stock/eu"
     time 2  both change the same row
 
-The key stays as it is, because older workers and f-strings share it. The two callers are often in different processes, so neither
+The key stays as it is, because running workers and f-strings share it. The two callers are often in different processes, so neither
 can see the other. Each kind of value therefore has one *plain form*, which is never reported. The other forms
 that this module knows are.
 """

@@ -14,13 +14,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from holdfast import wire
 from holdfast.async_grant import SharedGrant
 from holdfast.connection.retry import find_end_of_step
 from holdfast.errors import (
     BadRequest,
     ClientClosed,
-    ClusterReplaced,
     NotAllowed,
     UnknownOutcome,
     Unreachable,
@@ -209,7 +207,6 @@ class AcquireSteps:
             raise NotAllowed(
                 message, code=error.code, detail=error.detail, status=error.status
             ) from error
-        _refuse_foreign_attempt(session, call.options)
         return session
 
     def _should_wait_for_startup(
@@ -255,19 +252,6 @@ class AcquireSteps:
         if options.mode == "exclusive":
             return self._make_grant()
         return SharedGrant.__new__(SharedGrant)
-
-
-def _refuse_foreign_attempt(session: Session, options: LockOptions) -> None:
-    """Raise `ClusterReplaced` for a `once` acquire if `session` is at an unexpected cluster that is too old to refuse it.
-
-    The session then accepts no more acquires, so the next acquire opens a new session and checks the cluster's id again.
-    """
-    if session.is_foreign and isinstance(options, AttemptOptions):
-        session.stop_accepting_acquires()
-        code = wire.Code.CLUSTER_REPLACED
-        detail = wire.CLUSTER_REPLACED_DETAIL
-        message = f"{code}: {detail}. Do not restart this worker: the nodes are too old to refuse the next one"
-        raise ClusterReplaced(message, code=code, detail=detail, status=wire.HTTP_STATUS[code])
 
 
 def _build_time_limit(options: LockOptions, now: float) -> HoldTimeLimit:

@@ -16,7 +16,7 @@ from holdfast import wire
 from holdfast.async_grant import require_string, retention_to_ms
 from holdfast.connection.admission import CONTINUING
 from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.error_responses import error_from_response, is_unsupported_field
+from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.export import ExportReader
 from holdfast.connection.failures import unreachable_error
 from holdfast.connection.requester import TRY_SECONDS
@@ -33,7 +33,7 @@ from holdfast.errors import (
 from holdfast.keys.key_validation import check_key
 from holdfast.portable import HIGH_FLOOR_ADVICE, ImportOutcome
 from holdfast.protocol import bodies
-from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.decoding import MalformedResponseError, decode_response
 from holdfast.protocol.requests import ListPeriodsBody, NodeReportBody, Request, StatusBody
 from holdfast.protocol.views import ForceReleasedView, ImportedView, ResolvedView
 from holdfast.results.closed import Forced
@@ -47,7 +47,6 @@ from holdfast.results.parsing import (
     parse_periods,
     parse_record_page,
 )
-from holdfast.results.reconciliation import UPGRADE_MESSAGE
 from holdfast.results.records import HistoryGap, to_unix_ms
 from holdfast.results.reports import parse_node_report
 from holdfast.results.transfer import ImportResult
@@ -154,6 +153,8 @@ class ClusterCalls:
                 if isinstance(error, NotSent) and not error.may_be_starting:
                     return unreachable_error(error)
                 return Unreachable(str(error))  # omit the hint on starting a cluster
+            except MalformedResponseError as error:
+                return Unsuitable(f"{endpoint}: {error}")
 
         endpoints = self._settings.endpoints
         return dict(zip(endpoints, await asyncio.gather(*map(query, endpoints)), strict=True))
@@ -292,36 +293,17 @@ class ClusterCalls:
     ) -> tuple[list[Closure], str | None]:
         """Read one page of the keys that need a lookup now, and the opaque cursor of the next page. Only None ends the listing.
 
-        `doubts` have an unknown outcome or an unbooked one, and `checks` are the other overdue pending keys. A node of release
-        0.3.0 or older lists both as in doubt, so its pages are filtered here.
+        `doubts` have an unknown outcome or an unbooked one, and `checks` are the other overdue pending keys.
 
         Raises:
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
-            Unsuitable: The store is Redis, or a cluster below format level 8.
+            Unsuitable: The store is Redis.
         """
         check_key(prefix)
-        try:
-            request = bodies.ListClosedKeysBody(prefix, None, limit, after, due)
-            page = await self._read_closed_page(request)
-        except BadRequest as refusal:
-            if refusal.field != "due":
-                raise
-            page = await self._read_keys_in_doubt_of_older_node(prefix, after, limit)
-        return _select_due_keys(page, due), page.next
-
-    async def _read_keys_in_doubt_of_older_node(
-        self, prefix: str, after: str | None, limit: int
-    ) -> ClosedPage:
-        """Read one page of keys in doubt. Every node's cursor is a key, so `after` may come from a newer node."""
-        request = bodies.ListClosedKeysBody(prefix, "in_doubt", limit, after)
+        request = bodies.ListClosedKeysBody(prefix, None, limit, after, due)
         page = await self._read_closed_page(request)
-        if not page.closed:  # no entry shows the format level, so ask for a state of level 8
-            try:
-                await self.closures(prefix, by="pending", limit=1)
-            except BadRequest as refusal:
-                raise Unsuitable(UPGRADE_MESSAGE) from refusal
-        return page
+        return list(page.closed), page.next
 
     async def _read_closed_page(self, request: bodies.ListClosedKeysBody) -> ClosedPage:
         """Read one page of closed keys, with the node's default size if it refuses the size in `request`."""
@@ -379,7 +361,7 @@ class ClusterCalls:
             until: The latest time, inclusive, in the same form.
             after: The `next` value of the previous page.
             limit: The maximum size of the page.
-            before: Read the events before this revision instead, newest first. Older nodes refuse it.
+            before: Read the events before this revision instead, newest first.
 
         Returns:
             One page of events, and the time at which the history begins.
@@ -461,8 +443,7 @@ class ClusterCalls:
         The holder finds out by its next renewal at the latest. Each request names a token, so a retry returns the same
         floor and never ends a later hold. All readers of a shared lock end together.
 
-        SQL and Redis stores have no history, so this client logs the force as a warning. On those stores, a holder that runs
-        Holdfast 0.5.0 or older loses all its locks.
+        SQL and Redis stores have no history, so this client logs the force as a warning.
 
         Args:
             key: The locked key.
@@ -559,7 +540,7 @@ class ClusterCalls:
             new_idempotency_key: Give the reopened work a new `idempotency_key`, so that the provider does not replay its old
                 response. A request under the old one that is still on its way would then take effect too.
             recorded: The `Closure.recorded` that the operator saw. If the key has recorded another outcome since, or has none
-                and has become pending, nothing changes. A cluster needs format level 11, and compares only the outcome below 12.
+                and has become pending, nothing changes.
 
         Returns:
             False if the key is not closed under `token`, or does not match `recorded`. After a lost response, this same call
@@ -581,16 +562,7 @@ class ClusterCalls:
             key, token, reason, operator, result, retain_ms, new_idempotency_key, recorded
         )
         if recorded in wire.PENDING_BY_RECORDED:
-            request = replace(request, recorded="")
-            pending = wire.PENDING_BY_RECORDED[recorded]
-            try:
-                return await self._send_resolve(replace(request, pending=pending))
-            except Refused as refusal:
-                if not is_unsupported_field(refusal, "pending"):
-                    raise
-        return await self._send_resolve(request)
-
-    async def _send_resolve(self, request: bodies.ResolveClosedKeyBody) -> bool:
+            request = replace(request, recorded="", pending=wire.PENDING_BY_RECORDED[recorded])
         return decode_response(await self._request_or_raise(request), ResolvedView).resolved
 
     # -- records that may be missing
@@ -744,17 +716,6 @@ class ClusterCalls:
     def _check_open(self) -> None:
         if self._is_closed:
             raise ClientClosed("the client was closed")
-
-
-def _select_due_keys(page: ClosedPage, due: wire.Due) -> list[Closure]:
-    """Return the keys of the kind `due` from a page of keys in doubt."""
-    selected = []
-    for closed in page.closed:
-        if (doubt := closed.doubt) is None:
-            raise Unsuitable(UPGRADE_MESSAGE)
-        if (doubt.check_after is not None and not doubt.note) == (due == "checks"):
-            selected.append(closed)
-    return selected
 
 
 def _duration_to_ms(name: str, duration: Duration) -> int:

@@ -15,14 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 from holdfast import wire
 from holdfast.errors import (
     AlreadyDone,
-    BadRequest,
     InDoubt,
     PayloadMismatch,
     Pending,
-    Refused,
     ResultNotReadable,
     ResultNotStorable,
-    Unsuitable,
 )
 from holdfast.locking.flows import Acquire, Call, Complete, Mark
 from holdfast.once import commits
@@ -49,7 +46,6 @@ PENDING_NOT_FOUND_MESSAGE: Final = (
     "the work is pending, but recover returned NOT_DONE; "
     "if it has failed, let recover raise one of the final errors, or resolve the key"
 )
-_UPGRADE: Final = "and a node runs an older version; upgrade all nodes"
 
 
 class NotDone(enum.Enum):
@@ -195,7 +191,7 @@ class OnceCall:
         attempt, options = self.hold.response.attempt, self.options
         is_lookup = options.lookup or (options.verify and attempt.verification is not None)
         if is_lookup or attempt.recovering is not None:
-            if attempt.doubt_age_ms is not None and not is_lookup:
+            if not is_lookup:
                 # A worker that dies in `recover` then leaves the doubt, and its token, as they were.
                 yield Mark("lookup")
                 is_lookup = True
@@ -233,14 +229,6 @@ class OnceCall:
                 if (other := next(alternatives, None)) is None:
                     raise
                 self.options = other
-            except Refused as refusal:
-                is_extended = options.lookup or options.any_digest or options.verify
-                if (is_extended or options.arguments) and _needs_newer_cluster(refusal):
-                    need = "keep=, verify=, settle, reconcile and a change to payload=() need format level 8"
-                    raise Unsuitable(f"{need}, {_UPGRADE}") from refusal
-                if isinstance(refusal, BadRequest) and _needs_newer_cluster(refusal):
-                    raise Unsuitable(f"once needs format level 5, {_UPGRADE}") from refusal
-                raise
             else:
                 return
 
@@ -291,10 +279,7 @@ class OnceCall:
             result = yield from commits.call_and_note_writes(self, self._body)
         except Exception as error:
             kind = yield from self._record_error(error)
-            # Below format level 8, the store would delete the doubt of an earlier attempt too.
-            attempt = hold.response.attempt
-            is_safe = attempt.recovering is None or attempt.doubt_age_ms is not None
-            if kind == "no_effect" and is_safe and hold.outcome != "unused":
+            if kind == "no_effect" and hold.outcome != "unused":
                 hold.outcome = "no_effect"
             raise
         return (yield from self.store_result(result))
@@ -327,14 +312,7 @@ class OnceCall:
         if isinstance(error, Pending):
             if error.key not in (None, key):  # from a `once` function that this one has called
                 return None
-            try:
-                yield Mark("pending", round(error.check_after * wire.MS_PER_SECOND))
-            except Refused as refusal:
-                if _needs_newer_cluster(refusal):
-                    raise Unsuitable(
-                        f"Pending needs format level 8, so {key!r} is in doubt instead; upgrade all nodes"
-                    ) from error
-                raise
+            yield Mark("pending", round(error.check_after * wire.MS_PER_SECOND))
             if error is not raised:  # a framework's wrapper, which stays
                 return None
             marked = copy.copy(error)  # the original may be raised for other keys
@@ -375,12 +353,3 @@ class OnceCall:
             )
             raise ResultNotReadable(message, closed=closed) from error
         raise stored
-
-
-def _needs_newer_cluster(refusal: Refused) -> bool:
-    """Return whether `refusal` means that a node's version or the cluster's format level is too old for the request."""
-    if isinstance(refusal, BadRequest):
-        return (refusal.field or "").partition(".")[0] in ("attempt", "body")
-    return refusal.code == wire.Code.NOT_FOUND or (
-        refusal.code == wire.Code.CONFLICT and "format level" in refusal.detail
-    )

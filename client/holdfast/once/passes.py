@@ -21,7 +21,6 @@ from holdfast.once.scheduler import HANGING_MAX
 from holdfast.protocol.bodies import ListClosedKeysBody
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClosedKeyView, ClosedPage
-from holdfast.results.reconciliation import UPGRADE_MESSAGE
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.late_threads import WorkerThreads
 from holdfast.wire import LIST_LIMIT_MAX
@@ -73,8 +72,6 @@ async def list_open_keys(client: ClusterCalls, prefixes: list[str]) -> list[Clos
         try:
             body = await client._send_read_request(replace(requests[-1], limit=limit))  # noqa: SLF001 - the wire form
         except errors.BadRequest as refusal:
-            if refusal.field == "by":
-                raise errors.Unsuitable(UPGRADE_MESSAGE) from refusal
             if refusal.field != "limit" or limit is None:
                 raise
             limit = None  # the node allows fewer

@@ -20,16 +20,14 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from msgspec import UNSET
-
-from holdfast.errors import LockLost, Unsuitable
+from holdfast.errors import LockLost
 from holdfast.once.backlog import WINDOW_SECONDS, LoadMeter
 from holdfast.once.due_keys import DueKeys, QueuedKey, rank_repeated_last
 from holdfast.once.reconcile import KeyLookup, find_reason_to_wait, is_repeated, report_pending
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
 from holdfast.once.stuck_log import NEEDS_A_PERSON
 from holdfast.results.parsing import parse_closed_key
-from holdfast.results.reconciliation import UPGRADE_MESSAGE, ReconciledKey, Reconciliation
+from holdfast.results.reconciliation import ReconciledKey, Reconciliation
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.logs import log
 from holdfast.runtime.warning_summary import WarningSummary
@@ -43,7 +41,7 @@ if TYPE_CHECKING:
     from holdfast.once.reconcile import BoundFunctions, ReconcileOptions
     from holdfast.protocol.views import ClosedKeyView
     from holdfast.results.closed import Closure, Doubt
-    from holdfast.wire import Due
+    from holdfast.wire import DoubtView, Due
 
 
 DOUBT_TURNS_MAX: Final = 9
@@ -238,8 +236,7 @@ class Scheduler:
             handler, values = self._find_handler(client, key)
             if handler is None:
                 continue
-            if (doubt := view.doubt) is UNSET:
-                raise Unsuitable(UPGRADE_MESSAGE)
+            doubt = cast("DoubtView", view.doubt)  # a listing has the details of every open key
             # Only its arguments tell whether a key with a further slash belongs to a longer template.
             if doubt.check_after_ms and not doubt.recovering and "/" not in "".join(values):
                 pending.append(report_pending(key, doubt.check_after_ms / MS_PER_SECOND))

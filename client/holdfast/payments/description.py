@@ -137,7 +137,7 @@ def _describe_undecided(doubt: Doubt | wire.DoubtView, error: str) -> PaymentVie
     due = doubt.check_after_ms if isinstance(doubt, wire.DoubtView) else doubt.check_after
     state = "no_outcome" if due is None else _STATES_BY_ERROR.get(error, "processing")
     state = "unknown" if error == "FindReturnedUnknown" else state
-    # A payment that `once` has attempted is finished by a `resolve`, and an older node does not tell which kind it has.
+    # A payment that `once` has attempted is finished by a `resolve`.
     loss = "`book` may not get your decision, so check your books afterwards."
     return PaymentView(state, *_TEXTS[state], "no", loss=None if doubt.has_empty_note else loss)
 

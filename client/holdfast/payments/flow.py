@@ -23,8 +23,6 @@ from holdfast.errors import (
     InDoubt,
     PayloadMismatch,
     Pending,
-    Refused,
-    Unsuitable,
 )
 from holdfast.locking.flows import Complete, Mark
 from holdfast.once import commits
@@ -136,17 +134,6 @@ class PaymentCall(OnceCall):
         if outcome is None or self._open_report[0] != "settled":
             return self._open_report
         return "settled" if isinstance(outcome, Paid) else "declined", repr(outcome)
-
-    def take_key(self) -> Flow:
-        """Acquire the call's keys. Raise `Unsuitable` if the cluster is too old for `payment`."""
-        try:
-            yield from super().take_key()
-        except Unsuitable as error:
-            if not isinstance(error.__cause__, Refused):
-                raise
-            raise Unsuitable(
-                "payment needs format level 9, and a node runs an older version; upgrade all nodes"
-            ) from error.__cause__
 
     def _run(self, report: Callable[[ResultSource], object], *, may_send: bool) -> Flow:
         if (text := commits.find_uncommitted_result(self)) is None:

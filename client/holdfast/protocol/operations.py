@@ -315,7 +315,7 @@ def parse_resolve_request(
         return request
     recorded = fields.validate_payload_size("recorded", body.recorded, wire.RECORDED_BYTES_MAX)
     if recorded in (wire.RECORDED_PENDING, wire.RECORDED_OVERDUE):
-        # An older client, or a program in another language, has passed on a `Closure.recorded` as it is.
+        # A program in another language has passed on a `Closure.recorded` as it is.
         recorded = ""
     return operations.ResolveIfUnchanged(request, recorded, body.pending)
 

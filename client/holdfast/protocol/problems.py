@@ -124,7 +124,7 @@ def problem_from_refusal(refused: Refused, session_ref: Callable[[str], str]) ->
     """Convert a lock table refusal to an API error that hides session ids."""
     code = Code(refused.code)
     held = code is Code.HELD
-    # Below format level 3, the table does not truncate the list of holders.
+    # A refusal that was stored below format level 3 has the whole list of holders.
     listed = refused.holders[:REPORTED_HOLDERS_MAX]
     count = len(refused.holders) + refused.more_holders
     return Problem(

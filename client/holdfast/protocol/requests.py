@@ -47,7 +47,7 @@ Request: TypeAlias = msgspec.Struct
 def request_fields(request: Request) -> dict[str, Any]:
     """Return the fields of a request that are sent to a node.
 
-    Fields at their default are omitted, because an older node rejects any field that it does not know.
+    Fields at their default are omitted, because a node of the previous release rejects any field that it does not know.
     """
     return {
         name: request_fields(value) if isinstance(value, msgspec.Struct) else value

@@ -2,8 +2,8 @@
 
 An entry is a msgpack array: its tag, and then its fields in order. A field may only be appended, and needs a default.
 
-msgspec encodes all fields, but older peers reject or misread an entry that is longer than they know. So appended fields
-belong in a subclass: a sender uses the shortest class that holds its values, and a receiver decodes the longest.
+msgspec encodes all fields, but a peer of the previous release rejects or misreads an entry that is longer than it knows.
+So appended fields belong in a subclass: a sender uses the shortest class that holds its values, and a receiver decodes the longest.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ class CheckpointEntry(RequestEntry, tag=stream_wire.CHECKPOINT):
 
 
 class MarkEntry(RequestEntry, tag=stream_wire.MARK):
-    """A request to record the progress of a `once` attempt, such as "pending". The node must support log format level 9."""
+    """A request to record the progress of a `once` attempt, such as "pending"."""
 
     session: str
     token: int
@@ -392,14 +392,14 @@ class WatchEndedEntry(Entry, tag=stream_wire.UNWATCH):
 
 
 class Greeting(Struct, kw_only=True):
-    """The protocol version, name and limits of a node. Older nodes send no `heartbeat_ms`."""
+    """The protocol version, name and limits of a node."""
 
     version: int
     node: str = ""
     window: int
     frame_operations_max: int
     frame_bytes_max: int
-    heartbeat_ms: int | None = None
+    heartbeat_ms: int
 
 
 class HelloEntry(Entry, tag=stream_wire.HELLO):

@@ -27,7 +27,7 @@ class Doubt:
         later_error: The error class of the latest attempt or lookup, or `expired` or `forced`.
         recovering: Whether a call holds the key right now.
         note: What a payment has recorded of its outcome, as JSON.
-        has_empty_note: Whether only payments have attempted the key, and have recorded no outcome. False from an older node.
+        has_empty_note: Whether only payments have attempted the key, and have recorded no outcome.
     """
 
     age: float
@@ -58,7 +58,7 @@ class Closure:
         owner: The owner name of the first hold that closed the key, if `ended_at` is known.
         context: The name of that hold's task or thread, if `ended_at` is known.
         ended_at: When that hold ended. For a done key, only `explain` looks it up in the history.
-        doubt: The details of a key without a result. None in an exception, and below format level 8.
+        doubt: The details of a key without a result. None in an exception.
     """
 
     key: str

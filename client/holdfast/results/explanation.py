@@ -58,7 +58,7 @@ class Explanation:
         late_writes: Recently reported writes with a stale fencing token.
         since_time: The time of revision `since`. The statistics cover the key's newest 400 events.
         last_end: The event that ended the key's last hold, with its owner and time, if the history has one.
-        horizon: The time at which the history begins. None without events, or from an older node.
+        horizon: The time at which the history begins. None without events.
     """
 
     lock: LockInfo

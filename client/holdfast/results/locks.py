@@ -51,7 +51,7 @@ class Holder:
         remaining: Seconds left of the lease.
         limit: The number of permits, for a semaphore.
         context: The note that the lock option `context` describes, if any, and the name of the holding task or thread.
-        held: Seconds since the grant, or 0.0 if unknown: on SQL and Redis, a client of 0.5.0 or older stores no time or context.
+        held: Seconds since the grant, or 0.0 if unknown: on SQL and Redis, a stored hold may lack its time and context.
     """
 
     token: int

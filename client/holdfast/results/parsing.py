@@ -198,7 +198,7 @@ def parse_history_gap(view: wire.EventGap) -> HistoryGap:
 
 
 def parse_late_writes(reports: Sequence[history_views.LateWriteView]) -> tuple[LateWrite, ...]:
-    """Parse the reports of stale writes in a response, oldest first. Older nodes send none."""
+    """Parse the reports of stale writes in a response, oldest first."""
     return tuple(
         LateWrite(each.key, each.fence, each.highest, _to_datetime(each.wall_ms))
         for each in reports

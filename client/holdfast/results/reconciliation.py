@@ -13,10 +13,6 @@ KeyOutcome: TypeAlias = Literal[
 
 FINISHED_OUTCOMES: Final = frozenset({"settled", "declined", "reopened", "changed"})
 
-UPGRADE_MESSAGE: Final = (
-    "reconcile needs format level 8, and a node runs an older version; upgrade all nodes"
-)
-
 
 @dataclass(frozen=True, slots=True)
 class ReconciledKey:

@@ -132,7 +132,7 @@ class HistoryPage:
         last_revision: The newest revision in the event log.
         raw: The decoded response body.
         late_writes: Recently reported writes with a stale fencing token.
-        horizon: The time of `first_revision`, at which the history begins. None without events, or from an older node.
+        horizon: The time of `first_revision`, at which the history begins. None without events.
         gaps: The ranges of requested events that the node has lost. They may have included events of this key.
     """
 

@@ -41,7 +41,7 @@ class NodeReport:
 
 
 def view_of(report: NodeReport) -> NodeReportView:
-    """Return a node's status report as a typed object, with defaults for the fields that an older node omits."""
+    """Return a node's status report as a typed object."""
     return report._view  # noqa: SLF001 - the wire type is not part of the public API
 
 

@@ -7,7 +7,6 @@ caller nor the end of the session can cause the request to be skipped.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,11 +18,10 @@ from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import decode_problem
 from holdfast.runtime.background import start_task
-from holdfast.runtime.logs import log
 from holdfast.sessions.lease_keeper import fail_over_and_back_off
 
 if TYPE_CHECKING:
-    from holdfast.connection.requester import FirstTry, Requester
+    from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
@@ -68,36 +66,30 @@ def is_clean_release(request: Request) -> bool:
     return isinstance(request, bodies.ReleaseBody) and request.outcome is None
 
 
-async def send_with_fallback(
+async def send_cleanup_request(
+    requester: Requester, request: Request, give_up_at: float
+) -> Response:
+    """Send a release, a cancel or a result, and return the response. A refused result is followed by a release."""
+    response = (await requester.send_and_retry(request, give_up_at=give_up_at)).response
+    if isinstance(request, bodies.CompleteBody) and is_result_refused(response):
+        await release_as_failed(requester, request, give_up_at)
+    return response
+
+
+def is_result_refused(response: Response) -> bool:
+    """Return whether the response to a request to store a result is a refusal that leaves the lock held."""
+    return response.code is not None and response.code not in HOLD_ENDED_CODES
+
+
+async def release_as_failed(
     requester: Requester,
-    request: Request,
+    refused: bodies.CompleteBody,
     give_up_at: float,
     ended: asyncio.Future[str] | None = None,
-    first: FirstTry | None = None,
-) -> Response:
-    """Send a request. If an older cluster rejects the `error` or `outcome` field of a release, resend without that field.
-
-    If the cluster refuses a request to store a result, release the lock with the outcome `failed` and return the refusal.
-    """
-    response = (
-        await requester.send_and_retry(request, give_up_at=give_up_at, ended=ended, first=first)
-    ).response
-    if isinstance(request, bodies.CompleteBody) and response.code not in (None, *HOLD_ENDED_CODES):
-        failed = bodies.ReleaseBody(request.token, request.session, "failed")
-        await send_with_fallback(requester, failed, give_up_at, ended)
-    is_rejected = response.code in (wire.Code.BAD_REQUEST, wire.Code.CONFLICT)
-    if not (is_rejected and isinstance(request, bodies.ReleaseBody) and request.outcome):
-        return response
-    if request.error is not None:
-        unnamed = bodies.ReleaseBody(request.token, request.session, request.outcome)
-        return await send_with_fallback(requester, unnamed, give_up_at, ended)
-    log.log(
-        logging.WARNING if request.outcome == "unclean" else logging.INFO,
-        "token %d is released as a clean end, because the cluster cannot record failed holds; upgrade all nodes",
-        request.token,
-    )
-    plain = bodies.ReleaseBody(request.token, request.session)
-    return (await requester.send_and_retry(plain, give_up_at=give_up_at, ended=ended)).response
+) -> None:
+    """Release the lock whose result the store has refused, with the outcome `failed`."""
+    failed = bodies.ReleaseBody(refused.token, refused.session, "failed")
+    await requester.send_and_retry(failed, give_up_at=give_up_at, ended=ended)
 
 
 async def send_until_acknowledged(requester: Requester, request: Request, ttl: float) -> Response:
@@ -106,7 +98,7 @@ async def send_until_acknowledged(requester: Requester, request: Request, ttl: f
         admission = requester.admission
         await admission.places.enter(FINISHING)
         try:
-            response = await send_with_fallback(requester, request, math.inf)
+            response = await send_cleanup_request(requester, request, math.inf)
             admission.note_answer(requester.clock.now())
         finally:
             admission.places.leave()
@@ -152,7 +144,7 @@ async def send_best_effort(
 
     async def send(request: Request) -> bool:
         try:
-            response = await send_with_fallback(requester, request, give_up_at)
+            response = await send_cleanup_request(requester, request, give_up_at)
         except (Unreachable, UnknownOutcome) as error:
             requester.warnings.warn(
                 "cannot close the session, so it will expire after its TTL: %s", error

@@ -17,25 +17,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.retry import find_end_of_step
-from holdfast.errors import ClientClosed, Refused
+from holdfast.errors import ClientClosed
 from holdfast.exits import terminated
 from holdfast.protocol.bodies import OpenSessionBody
 from holdfast.protocol.decoding import ReceivedLease, decode_response
-from holdfast.protocol.requests import ListPeriodsBody
-from holdfast.protocol.views import PeriodsView
 from holdfast.runtime.background import BackgroundTasks, find_running_task, start_task
 from holdfast.runtime.logs import log
 from holdfast.sessions import cleanup
 from holdfast.sessions.holds import describe_grants, describe_holder
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.session import Session
-from holdfast.wire import FOUNDER, MS_PER_SECOND, Code
+from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
     from holdfast.connection.requester import FinalResponse, Requester
-    from holdfast.protocol.requests import Request
     from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.holds import HoldRegistry
     from holdfast.sessions.known_cluster import KnownCluster
@@ -110,8 +107,6 @@ class SessionPool:
     def shared_session_if_usable(self, now: float) -> Session | None:
         """Return the shared session if it is usable without waiting, or None."""
         shared = self._shared
-        if shared is not None and shared.is_foreign:
-            return None  # only the general path refuses its attempts
         is_ready = shared is not None and shared.is_open and now < shared.lease.deadline
         return shared if is_ready else None
 
@@ -175,28 +170,17 @@ class SessionPool:
         return await self._open_at_cluster(ttl, give_up_at, known)
 
     async def _open_at_cluster(
-        self,
-        ttl: float,
-        give_up_at: float,
-        known: KnownCluster,
-        transit_ms: int | None = TRANSIT_MS,
+        self, ttl: float, give_up_at: float, known: KnownCluster, transit_ms: int = TRANSIT_MS
     ) -> Session:
-        """Open a session, naming the cluster used so far. Its silence plus `transit_ms` is sent too, unless that is None."""
+        """Open a session, naming the cluster used so far. The time since it was last heard, plus `transit_ms`, is sent too."""
         silence_ms, named = known.measure_silence_ms(), known.id  # the id last, as threads race
-        silence_ms = None if silence_ms is None or transit_ms is None else silence_ms + transit_ms
-        try:
-            session, final = await self._request_session(ttl, give_up_at, named, silence_ms)
-        except Refused as refusal:
-            if named is None or refusal.code not in (Code.BAD_REQUEST, Code.CONFLICT):
-                raise
-            if silence_ms is not None:  # the cluster may be at format level 9
-                return await self._open_at_cluster(ttl, give_up_at, known, None)
-            return await self._open_at_older_cluster(ttl, give_up_at, known)
+        silence_ms = None if silence_ms is None else silence_ms + transit_ms
+        session, final = await self._request_session(ttl, give_up_at, named, silence_ms)
         told = decode_response(final.response.body, ReceivedLease).cluster_id
         session.on_cluster_id = partial(known.learn, named)
         session.on_cluster_id(told, final.response.sent_at)
         is_late = silence_ms is not None and silence_ms < (known.measure_silence_ms() or 0)
-        if is_late and told is None and transit_ms:
+        if is_late and told is None:
             # The request has understated the silence, so a replacement may have taken this client for a stray.
             session.stop_accepting_acquires()
             return await self._open_at_cluster(ttl, give_up_at, known, 2 * transit_ms)
@@ -208,27 +192,7 @@ class SessionPool:
             known.report_replacement(final.response.endpoint)
         return session
 
-    async def _open_at_older_cluster(
-        self, ttl: float, give_up_at: float, known: KnownCluster
-    ) -> Session:
-        """Open a session at a cluster too old to check cluster ids, and decide locally whether it is the `known` cluster.
-
-        A cluster without an id is trusted if a verification period, other than the one from its founding, covers all keys.
-        """
-        listing = (await self._send(ListPeriodsBody(), give_up_at)).response
-        periods = [] if listing.code else decode_response(listing.body, PeriodsView).periods
-        session, final = await self._request_session(ttl, give_up_at)
-        told = decode_response(final.response.body, ReceivedLease).cluster_id
-        deliberate = [each.prefix for each in periods if each.operator != FOUNDER]
-        if told is None and "" in deliberate:
-            known.id = None
-        session.on_cluster_id = partial(known.learn, None)
-        session.is_foreign = told != known.id
-        if session.is_foreign:
-            known.report_replacement(final.response.endpoint)
-        return session
-
-    async def _send(self, request: Request, give_up_at: float) -> FinalResponse:
+    async def _send(self, request: OpenSessionBody, give_up_at: float) -> FinalResponse:
         now = self._requester.clock.now()
         give_up_at = find_end_of_step(give_up_at, now, self._settings.timeout)
         final = await self._requester.send_and_retry(
@@ -320,7 +284,7 @@ class SessionPool:
             return False
         give_up_at = requester.clock.now() + self._settings.timeout
         request = cleanup.build_release(hold)
-        return (await cleanup.send_with_fallback(requester, request, give_up_at)).code is None
+        return (await cleanup.send_cleanup_request(requester, request, give_up_at)).code is None
 
     # -- closing
 

@@ -19,6 +19,7 @@ from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.stream.stream_frames import release_entry
 from holdfast.errors import HoldfastError, LossCode
+from holdfast.protocol.bodies import CompleteBody
 from holdfast.protocol.decoding import decode_problem
 from holdfast.sessions import cleanup
 from holdfast.sessions.hold import HoldSession
@@ -66,11 +67,9 @@ async def send_release(
             request, FINISHING, entry=entry, ended=ended, first=first
         )
         response = final.response
-        if response.code is not None:  # an older cluster may accept a simpler release
+        if isinstance(request, CompleteBody) and cleanup.is_result_refused(response):
             give_up_at = requester.clock.now() + session.request_timeout
-            response = await cleanup.send_with_fallback(
-                requester, request, give_up_at, ended, response
-            )
+            await cleanup.release_as_failed(requester, request, give_up_at, ended)
     except HoldfastError as error:
         session.clean_up(hold)
         message = "release of token %d is not acknowledged, retrying in the background: %s"
@@ -88,8 +87,7 @@ async def send_release(
             session.end_if_retired_and_idle()
         return True
     if response.code in cleanup.HOLD_ENDED_CODES:
-        is_first_copy = response is final.response and not final.may_have_acted
-        await _follow_end_of_hold(session, hold, response, is_first_copy=is_first_copy)
+        await _follow_end_of_hold(session, hold, response, is_first_copy=not final.may_have_acted)
         return False
     session.warn("release of token %d was refused: %s", hold.token, error_from_response(response))
     session.clean_up(hold)

@@ -134,10 +134,8 @@ class Session:
             self._revivals = RevivalSearch(requester, session_id, lease.ttl, self._holds, self.ids)
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
-        self.is_foreign: bool = False
-        """Whether the session is at an unexpected cluster that is too old to refuse `once` attempts, so the client does so."""
         self.on_cluster_id: Callable[[str | None, float], None] = lambda *_: None
-        """A callback for the cluster's id in each renewal. A cluster may get its id during a session, in an upgrade."""
+        """A callback for the cluster's id in each renewal, which shows when the cluster was last heard."""
         self.waiting_calls: set[PendingCall] = set()
         """The fast-path acquires that wait at the cluster, to be woken when the session ends."""
         self._start_tasks()

@@ -148,8 +148,5 @@ const REFUSALS = new Map([
 ]);
 
 export function errorFromProblem(problem: Problem, subject: string): HoldfastError {
-  if (problem.code === "conflict" && problem.detail.includes("format level")) {
-    return new Unsuitable(`${subject}: ${problem.detail}; upgrade all nodes`);
-  }
   return new (REFUSALS.get(problem.code) ?? Refused)(problem, subject);
 }

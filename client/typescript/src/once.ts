@@ -337,7 +337,7 @@ export class OnceCall {
       const isVerifying = this.request.verify && response.verification !== undefined;
       let isLookup = this.request.lookup || isVerifying;
       if (isLookup || response.recovering !== undefined) {
-        if (!isLookup && response.doubt_age_ms !== undefined) {
+        if (!isLookup) {
           // A worker that dies in `recover` then leaves the doubt, and its token, as they were.
           await this.hold.mark("lookup");
           isLookup = true;
@@ -539,9 +539,7 @@ export class OnceCall {
       await this.report(this.hold.complete(finalText, this.definition.retainMs));
       this.isDeclined = true;
     } else if (hadNoEffect && isFromBody) {
-      // Below format level 8, the cluster would delete the doubt of an earlier attempt too.
-      const { recovering, doubt_age_ms } = this.hold.response;
-      if (recovering === undefined || doubt_age_ms !== undefined) this.outcome = "no_effect";
+      this.outcome = "no_effect";
     }
     return error;
   }

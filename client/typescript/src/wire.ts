@@ -96,18 +96,6 @@ export interface Renewed {
   cluster_id?: string;
 }
 
-export interface Periods {
-  periods: Array<{
-    prefix: string;
-    number: number;
-    age_ms: number;
-    remaining_ms: number;
-    cause: string;
-    reason: string | null;
-    operator: string | null;
-  }>;
-}
-
 export interface ClosedPage {
   closed: Array<ClosedKey>;
   next: string | null;

@@ -148,7 +148,7 @@ test("a new doubt passes a backlog of doubts, checks still advance, and the back
   await stop();
 });
 
-for (const refusedFields of [[], ["due"], ["limit", "due"]]) {
+for (const refusedFields of [[], ["limit"]]) {
   test(`a running reconciler outlasts an outage and drains all pages, if nodes refuse [${refusedFields}]`, async (t) => {
     const world = Object.assign(createWorld(t, { a: FOUND }), { refusedFields, isDown: true });
     world.add("a/check", 600, CHECK);
@@ -159,10 +159,7 @@ for (const refusedFields of [[], ["due"], ["limit", "due"]]) {
     world.isDown = false;
     await world.advance(120_000);
     assert.deepEqual([world.open.size, world.lookups.length], [0, 1_200]);
-    assert.equal(
-      world.reads.some((each) => each.by),
-      refusedFields.length > 0,
-    );
+    assert.ok(world.reads.every((each) => each.due));
     await stop();
   });
 }

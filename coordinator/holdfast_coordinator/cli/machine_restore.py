@@ -31,7 +31,7 @@ from holdfast.cli.arguments import INPUT_FILE
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.output import print_notice
 from holdfast.protocol.cluster.node_report import NodeReportView
-from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.decoding import MalformedResponseError, decode_response
 from holdfast.runtime.wall_clock import utc_now
 from holdfast.runtime.whole_file import create_whole_file
 from holdfast.table.incarnations import INCARNATION_MAX
@@ -69,8 +69,6 @@ def choose_incarnation(
     """
     lowest, chosen = max(used, origin.incarnation) + 1, set[int]()
     for name, report in reports.items():
-        if report.incarnation is None:
-            raise BackupError(f"{name} is too old to report its incarnation; {_START_OVER}")
         index, incarnation = report.storage.snapshot_index, report.incarnation.configured
         if index == report.term == 0:
             continue  # it waits with an empty directory
@@ -114,7 +112,7 @@ async def _fetch_reports(config: ClusterConfig, node: str) -> dict[str, NodeRepo
                     f"{config.http_url(peer)}/v1/cluster/node", ssl=tls
                 ) as response:
                     reports[peer.name] = decode_response(await response.json(), NodeReportView)
-            except (aiohttp.ClientError, TimeoutError) as error:
+            except (aiohttp.ClientError, TimeoutError, MalformedResponseError) as error:
                 raise BackupError(
                     f"{peer.name} runs, but did not say what data it has ({str(error) or 'timeout'}). Try again, or stop "
                     "that node until every machine is restored"

@@ -13,7 +13,7 @@ info:
 
     **The leader.** A follower forwards writes to the leader, and names the leader's URL in the header `Holdfast-Leader` of its responses to
     authenticated calls. A client may go there to save that hop, but only if the URL is one of its own endpoints, and never from HTTPS to HTTP.
-    The hint may be out of date. The leader, a node that knows none, and older nodes send no such header.
+    The hint may be out of date. The leader and a node that knows none send no such header.
 
     **A full node.** At its connection limit, a node answers only probes, metrics and the reads of `holdfast doctor`, and adds the header
     `Holdfast-Full`, which names the limit. Prefer another node.
@@ -37,12 +37,6 @@ info:
     **Limits.** The bounds given here are the defaults; `limits` in cluster.yml can change some. A request over a tenant's quota gets
     `limit_reached` with a `limit` such as `quota.holds:payments/`. A rate quota (`quota.acquires_per_second:...`) adds `retry_after_ms`;
     treat that response like a 503.
-
-    **Format level 5** is required for `attempt`, `outcome` of a release, `keys` of a complete and `result` of a resolve. Until all nodes
-    are upgraded, such a request is refused with `conflict` (`no_leader` if the level may be about to rise), or by an older node with `bad_request`.
-    **Format level 8** is required in the same way for `arguments`, `lookup`, `any_digest` and `verify` of an attempt, `error` of a release,
-    `new_idempotency_key`, and a POST to `/v1/locks/mark`, `/v1/verification` or `/v1/records/import`. An older node answers these paths,
-    and `/v1/records/read`, with `not_found`. **Format level 9** is required for `payment` and `reopen` of an attempt, and for notes.
 
     **Authentication.** If `access` is set in cluster.yml, a call without `Authorization: Bearer ...` or a client certificate gets a 401.
     An identity has the rights `acquire`, `read`, `force` or `admin` for key prefixes. A missing right is a 403, whether or not the key
@@ -993,7 +987,7 @@ paths:
       summary: Add a node to the cluster while it serves.
       description: |
         Start the node first, with an empty data directory. It joins as a learner and becomes a voter once it has caught up; see `votes` in
-        `GET /v1/cluster`. One node joins at a time, and all nodes must support format level 4. An unsafe change is refused with the reason.
+        `GET /v1/cluster`. One node joins at a time. An unsafe change is refused with the reason.
         Retries are safe.
       requestBody: {$ref: "#/components/requestBodies/AddMember"}
       responses:
@@ -1055,7 +1049,7 @@ paths:
       operationId: changeLimits
       summary: Change replicated limits and quotas while the cluster serves.
       description: |
-        The change goes through the log and is written to the audit log. It is refused with `conflict` below format level 7, and if the limits
+        The change goes through the log and is written to the audit log. It is refused with `conflict` if the limits
         no longer have `revision`. If they already have the requested values, the call succeeds whatever the revision, so retries are safe.
         Lowering a limit below its usage drops no lock or record.
       requestBody: {$ref: "#/components/requestBodies/ChangeLimits"}
@@ -1479,7 +1473,7 @@ components:
       type: string
       pattern: ^[0-9a-f]{32}$
       description: |-
-        The id that distinguishes a cluster from another cluster at the same address, from format level 9 on.
+        The id that distinguishes a cluster from another cluster at the same address.
 
         Send the last id that you received whenever you open a session. Another cluster then refuses every client's attempts on the
         keys that you may acquire, with `cluster_replaced`, and omits its own id, until an operator starts or ends a verification
@@ -2100,7 +2094,7 @@ components:
           description: |-
             When the first hold that closed the key ended, in Unix milliseconds. Absent in refusals.
 
-            For a done key, explanations look it up in the history. For a key that was closed below format level 8, listings do so too, for
+            For a done key, explanations look it up in the history. For an open key whose stored record lacks it, listings do so too, for
             about a second each.
         doubt: {$ref: '#/components/schemas/Doubt'}
         payment: {$ref: '#/components/schemas/PaymentDescription', description: 'Present if the record shows that the key is a payment''s. Absent in refusals, explanations and listings of due keys.'}
@@ -2411,7 +2405,7 @@ components:
         first_revision: {$ref: '#/components/schemas/Count', description: 'With `no_longer_kept`: the oldest retained revision.'}
         retry_after_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The time to wait before a retry. With `no_leader`, `overloaded`, and rate quotas.'}
     Doubt:
-      description: The details of a key that is delayed, in doubt or pending. Absent in refusals, and below format level 8.
+      description: The details of a key that is delayed, in doubt or pending. Absent in refusals.
       type: object
       additionalProperties: true
       required: [age_ms, error, arguments, check_after_ms, later_attempts, later_age_ms, later_wall_ms, later_error, recovering]
@@ -2470,7 +2464,7 @@ components:
         limit: {$ref: '#/components/schemas/Permits', description: 'The number of permits, only if the request had a `limit`.'}
         recovering: {$ref: '#/components/schemas/Token', description: 'The token of the earlier attempt, if the key was in doubt. Find out what that attempt did before doing the work.'}
         generation: {$ref: '#/components/schemas/Token', description: Only for an attempt at a key that was reopened with `new_idempotency_key`. It changes `idempotency_key`.}
-        doubt_age_ms: {$ref: '#/components/schemas/Milliseconds', description: 'With `recovering`, from format level 8 on: `age_ms` of the `Doubt`.'}
+        doubt_age_ms: {$ref: '#/components/schemas/Milliseconds', description: 'With `recovering`: `age_ms` of the `Doubt`.'}
         doubt_later_attempts: {$ref: '#/components/schemas/Count', description: 'With `doubt_age_ms`: `later_attempts` of the `Doubt`.'}
         doubt_check_after_ms: {$ref: '#/components/schemas/Milliseconds', description: 'Only if the key is pending: the time until the key is due for a lookup, or 0 if it is overdue.'}
         verification:
@@ -2485,7 +2479,7 @@ components:
           description: |-
             Only for an attempt: the idempotency key to send to the payment provider.
 
-            The value is the same in every attempt at the first key, until `generation` changes. Nodes of release 0.1 omit the field.
+            The value is the same in every attempt at the first key, until `generation` changes.
         doubt_first_age_ms: {$ref: '#/components/schemas/Milliseconds', description: 'Only for a payment: the time since its first attempt, if known.'}
         doubt_note: {type: string, maxLength: 4096, description: 'Only for a payment: the note of the key. It is empty if only payments have attempted the key and none has left a note.'}
     Blocker:
@@ -2526,7 +2520,7 @@ components:
       description: 'The response to an explain request: the state of a lock and the holds that block each waiter.'
       type: object
       additionalProperties: true
-      required: [key, holders, waiters, queue_length, closed, checkpoint, previous, grants, late_writes]
+      required: [key, holders, waiters, queue_length, closed, checkpoint, previous, grants, late_writes, last_end, first_wall_ms]
       properties:
         key: {$ref: '#/components/schemas/Key'}
         holders: {type: array, items: {$ref: '#/components/schemas/Holder'}, description: 'At most 100 holders, oldest first.'}
@@ -2539,7 +2533,7 @@ components:
           description: Statistics of a key's grants since `since_revision`. The durations are null if there are no samples.
           type: object
           additionalProperties: true
-          required: [count, waited_ms, held_ms, since_revision]
+          required: [count, waited_ms, held_ms, since_revision, since_wall_ms]
           properties:
             count: {$ref: '#/components/schemas/Count'}
             waited_ms: {oneOf: [{$ref: '#/components/schemas/Durations'}, {type: 'null'}], description: The time from the request to the grant.}
@@ -2590,7 +2584,7 @@ components:
       description: One page of a key's event history.
       type: object
       additionalProperties: true
-      required: [key, records, next, first_revision, last_revision, late_writes]
+      required: [key, records, next, first_revision, last_revision, late_writes, first_wall_ms]
       properties:
         key: {$ref: '#/components/schemas/Key'}
         records: {type: array, items: {$ref: '#/components/schemas/Record'}}
@@ -2611,7 +2605,7 @@ components:
         revision: {$ref: '#/components/schemas/Count', description: The stream starts after this revision.}
         first_revision: {$ref: '#/components/schemas/Count', description: The oldest retained revision.}
         node: {type: string}
-        heartbeat_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The time without an event after which the node sends a heartbeat. Older nodes omit the field, and wait 10 s.'}
+        heartbeat_ms: {$ref: '#/components/schemas/Milliseconds', description: The time without an event after which the node sends a heartbeat.}
     EventGone:
       description: The data of the event `gone`, which is the last message of an event stream that the server ends.
       type: object
@@ -2777,7 +2771,7 @@ components:
       properties:
         cluster: {type: string}
         revision: {$ref: '#/components/schemas/Count', description: 'The revision of the limits, which is 0 until the first change.'}
-        changeable: {type: boolean, description: Whether the limits can be changed; false below format level 7.}
+        changeable: {type: boolean, description: Whether the limits can be changed.}
         limits:
           type: array
           items:
@@ -2818,10 +2812,10 @@ components:
       description: The diagnostic report of one node, returned by `GET /v1/cluster/node`.
       type: object
       additionalProperties: true
-      required: [cluster, node, version, format_levels, leader, term, ready, lag_ms, commit_index, applied_index, leader_changes, clock_us, boot, stalls, peers, syncs, storage, certificates, settings, locks, doubts, reconcilers, backups, limits, redis_databases, usage, history, config, members, refused_directories]
+      required: [cluster, cluster_id, node, version, format_levels, leader, term, ready, lag_ms, commit_index, applied_index, leader_changes, clock_us, boot, stalls, peers, syncs, timing, backlog, throttle, storage, certificates, settings, locks, doubts, reconcilers, backups, limits, redis_databases, usage, history, config, incarnation, members, directories, refused_directories]
       properties:
         cluster: {type: string}
-        cluster_id: {oneOf: [{$ref: '#/components/schemas/ClusterId'}, {type: 'null'}], description: 'The id that tells clusters of the same name apart. Null until the cluster''s first session, and absent on older nodes.'}
+        cluster_id: {oneOf: [{$ref: '#/components/schemas/ClusterId'}, {type: 'null'}], description: The id that tells clusters of the same name apart. Null until the cluster's first session.}
         node: {type: string, description: The name of the responding node.}
         version: {type: string, description: The Holdfast version.}
         format_levels:
@@ -2839,7 +2833,7 @@ components:
         lag_ms: {oneOf: [{$ref: '#/components/schemas/Milliseconds'}, {type: 'null'}], description: How long the node has been behind the leader's commit index; null if it never caught up.}
         commit_index: {$ref: '#/components/schemas/Count'}
         applied_index: {$ref: '#/components/schemas/Count'}
-        leader_changes: {$ref: '#/components/schemas/Count', description: The newly elected leaders that this process has seen. Older nodes also count a leader that they hear again.}
+        leader_changes: {$ref: '#/components/schemas/Count', description: The newly elected leaders that this process has seen.}
         clock_us: {$ref: '#/components/schemas/Count', description: The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful.}
         boot: {$ref: '#/components/schemas/Count', description: How often the data directory has been opened.}
         stalls: {$ref: '#/components/schemas/Count', description: How often the event loop stalled for half an election timeout.}
@@ -2901,7 +2895,7 @@ components:
           description: A node's journal and store sizes, snapshot position and disk space.
           type: object
           additionalProperties: true
-          required: [journal_bytes, log_entries, snapshot_index, free_bytes, used_bytes, store_bytes]
+          required: [journal_bytes, log_entries, snapshot_index, free_bytes, used_bytes, store_bytes, damage, removed_for_room, waiting_for_copy, scrub_age_seconds]
           properties:
             journal_bytes: {$ref: '#/components/schemas/Count'}
             log_entries: {$ref: '#/components/schemas/Count'}
@@ -2963,7 +2957,7 @@ components:
             in_doubt: {$ref: '#/components/schemas/Count', description: 'The keys in doubt, including overdue keys and keys that an attempt is recovering.'}
             overdue: {$ref: '#/components/schemas/Count', description: Pending keys whose lookup is due.}
             pending: {$ref: '#/components/schemas/Count', description: Pending keys that are not yet due.}
-            oldest_age_ms: {$ref: '#/components/schemas/OptionalCount', description: 'The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one; null below format level 8.'}
+            oldest_age_ms: {$ref: '#/components/schemas/OptionalCount', description: 'The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one.'}
         reconcilers:
           description: |-
             When a pass of `reconcile` last covered each key template.
@@ -3000,7 +2994,7 @@ components:
             complete: {type: boolean, description: False if not all keys were compared with the templates. A node compares all.}
         backups: {$ref: '#/components/schemas/BackupSummary'}
         limits:
-          description: The four replicated limits that older command-line clients read. The report's `usage` field has all capacity limits.
+          description: The replicated limits of stored results and of Redis keys. The report's `usage` field has all capacity limits.
           type: object
           additionalProperties: true
           required: [done_max, done_bytes_max, redis_keys_max, redis_bytes_max, changeable]
@@ -3034,7 +3028,7 @@ components:
           description: The size and the bounds of the history on this node's disk.
           type: object
           additionalProperties: true
-          required: [bytes, bytes_max, needed_bytes, retention_ms]
+          required: [bytes, bytes_max, needed_bytes, retention_ms, damaged, gaps]
           properties:
             bytes: {$ref: '#/components/schemas/Count'}
             bytes_max: {$ref: '#/components/schemas/Count'}
@@ -3046,7 +3040,7 @@ components:
           description: The state of a node's cluster.yml.
           type: object
           additionalProperties: true
-          required: [outdated_limits, reload_refused, secondary_secret]
+          required: [outdated_limits, reload_refused, secondary_secret, concerns]
           properties:
             outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones.}
             reload_refused: {type: boolean, description: Whether the last reload was refused.}
@@ -3056,9 +3050,9 @@ components:
               additionalProperties: {type: array, items: {type: string}}
               description: |-
                 The names of up to 32 settings for each kind of problem: `placeholder_secret`, `placeholder_token`, `literal_pattern`,
-                `insecure`, `plaintext_tokens`, `plaintext_raft` and `needs_restart`. Absent on older nodes.
+                `insecure`, `plaintext_tokens`, `plaintext_raft` and `needs_restart`.
         incarnation:
-          description: The configured and the actual fencing token epoch. A restore needs an `incarnation` above both. Absent on older nodes.
+          description: The configured and the actual fencing token epoch. A restore needs an `incarnation` above both.
           type: object
           additionalProperties: true
           required: [configured, of_tokens]
@@ -3066,7 +3060,7 @@ components:
             configured: {$ref: '#/components/schemas/Count', description: The value in this node's cluster.yml.}
             of_tokens: {$ref: '#/components/schemas/Count', description: 'The last token divided by 2^40, which an import can raise.'}
         members: {$ref: '#/components/schemas/MemberList'}
-        directories: {type: array, items: {type: string}, description: 'The ids of this node''s data directory, and of those that it knows of other members. Absent on older nodes.'}
+        directories: {type: array, items: {type: string}, description: 'The ids of this node''s data directory, and of those that it knows of other members.'}
         refused_directories: {type: object, additionalProperties: {type: string, x-extensible-enum: [rolled back, another data directory]}, description: 'The members whose data directory this node refuses, by name; the node itself if it was rolled back.'}
     LockOrPage:
       description: A `Lock` or a `LockPage`.
@@ -3135,7 +3129,7 @@ components:
       content: *problem
     Conflict:
       description: |
-        `conflict`: the request contradicts the current state, such as a session id reused with another TTL, or too low a format level.
+        `conflict`: the request contradicts the current state, such as a session id reused with another TTL.
       content: *problem
     NotHeld:
       description: |

@@ -141,6 +141,6 @@ def test_shortcut_for_paid_results_agrees_with_the_general_path(reference, monke
     assert description.describe_result(result) == described
 
 
-def test_booking_is_not_promised_if_an_older_node_omits_the_empty_note():
+def test_booking_is_not_promised_for_a_key_without_the_empty_note():
     payment = describe_payment(view_of(later_attempts=1, later_error="FindReturnedUnknown"))
     assert (payment.state, "may not get" in payment.loss) == ("unknown", True)

@@ -151,10 +151,10 @@ def test_wrong_scheme_error_suggests_plain_http(node: Node, tmp_path: Path, name
     assert f"It speaks plain HTTP: write http://{node.address}" in result.stderr
 
 
-def test_members_treats_all_as_voters_when_older_node_omits_roles(node: Node) -> None:
+def test_members_shows_which_nodes_vote(node: Node) -> None:
     shown = {"http": "http://n2:7601", "raft": "n2:7701", "match_index": 7}
     members = [
-        {"name": "n2", "state": "leader", **shown},
+        {"name": "n2", "votes": True, "state": "leader", **shown},
         {"name": "n4", "votes": False, "state": "follower", **shown},
     ]
     node.body = {"node": "n2", "leader": "n2", "term": 3, "nodes": members}

@@ -28,16 +28,13 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return f"sqlite:///{tmp_path / 'locks.db'}"
 
 
-def test_force_obeys_the_token_warns_of_older_holders_and_tells_the_ledger(
-    address: str, tmp_path: Path
-) -> None:
+def test_force_obeys_the_token_and_tells_the_ledger(address: str, tmp_path: Path) -> None:
     ledger_url = f"sqlite:///{tmp_path / 'ledger.db'}"
     words = (*FORCE, "--endpoints", address)
     with holdfast.connect_sync(address, ttl=3600.0) as hf:
         token = hf.lock("k").acquire().token
         assert run(*words, "--token", token + 1).exit_code == 1
         forced = run(*words)
-    assert "0.5.0 or older, it loses all its locks" in forced.stderr
     repeated = run_for_json(*words, "--token", token, "--ledger", ledger_url)
     assert f"token {token}; the floor is {repeated['floor']}" in forced.stdout
     with Ledger(ledger_url) as ledger, pytest.raises(Stale):

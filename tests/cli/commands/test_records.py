@@ -277,15 +277,6 @@ def test_interrupted_import_says_so_and_a_repeat_completes_it(hf, monkeypatch, e
     assert (outcomes["unchanged"], outcomes["added"]) == (4, 2)
 
 
-@pytest.mark.parametrize(
-    ("code", "detail"), [("not_found", "no such path"), ("conflict", "needs format level 8")]
-)
-def test_import_into_an_older_cluster_names_the_upgrade(hf, monkeypatch, code, detail):
-    fail_imports(monkeypatch, [holdfast.Refused(detail, code=code, detail=detail)])
-    result = run(*IMPORT, FIXTURE)
-    assert (result.exit_code, "upgrade all nodes" in result.stderr) == (1, True)
-
-
 @pytest.mark.parametrize("words", [("records", "export"), (*IMPORT, FIXTURE), ("verification",)])
 def test_redis_is_refused_with_the_reason(words, tmp_path):
     result = run(*words, "--endpoints", f"unix://{tmp_path}/redis.sock")

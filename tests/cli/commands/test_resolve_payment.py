@@ -14,9 +14,7 @@ import holdfast
 from holdfast.cli.app import command
 from holdfast.cli.formatting import format_closed_key_reason
 from holdfast.payments.description import describe_payment
-from kit.cluster import run_in_background
-from kit.payments import OPERATOR, PAID, Payment, Shop
-from kit.waiting import block_until
+from kit.payments import PAID, Payment, Shop
 
 pytestmark = pytest.mark.slow
 
@@ -162,74 +160,6 @@ def test_list_does_not_reopen_a_key_whose_result_it_did_not_show(site, tmp_path)
         file.write_text(f"key,token,state,decision\npaid,t{payment.closed.token},{state},reopen\n")
         assert resolve("--from", file).exit_code == exit_code
     assert payment.closed is None
-
-
-def test_command_works_below_the_format_level_of_the_condition(new_cluster, at_terminal):
-    cluster = new_cluster(nodes=1, settings="format_level_max: 10")
-    address = cluster.endpoints
-
-    def reopen(payment):
-        about = ["--token", str(payment.closed.token), "--reason", "checked", "--operator", "ops"]
-        return CliRunner().invoke(command, ["resolve", payment.key, *about, "--endpoints", address])
-
-    with run_in_background(cluster), holdfast.connect_sync(address) as hf:
-        block_until(lambda: '"format_level": 10' in cluster.log(cluster.names[0]))
-        quiet, late = (Payment(hf, key).call(holdfast.Processing()) for key in ("quiet", "late"))
-        with pytest.raises(holdfast.Refused, match="format level 11"):
-            hf.resolve("quiet", token=quiet.closed.token, recorded="", **OPERATOR)
-        at_terminal(
-            lambda: bool(quiet.settle(holdfast.Processing(0))),
-            lambda: bool(late.settle(PAID, fail="book")),
-        )
-        assert (reopen(quiet).exit_code, quiet.closed) == (0, None)
-        assert (reopen(late).exit_code, late.call().shop.booked) == (1, [PAID])
-
-
-def test_only_the_outcome_is_compared_at_format_level_11(new_cluster):
-    cluster = new_cluster(nodes=1, settings="format_level_max: 11")
-    with run_in_background(cluster), holdfast.connect_sync(cluster.endpoints) as hf:
-        block_until(lambda: '"format_level": 11' in cluster.log(cluster.names[0]))
-        pending = Payment(hf, "pending").call(holdfast.Processing(600))
-        accepted = Payment(hf, "accepted").call(fail="response")
-        paid = Payment(hf, "paid").call(fail="response")
-        seen = [each.closed for each in (pending, accepted, paid)]
-        accepted.settle(holdfast.Processing(600))
-        paid.settle(PAID, fail="book")
-        answers = [
-            hf.resolve(each.key, token=each.token, recorded=each.recorded, **OPERATOR)
-            for each in seen
-        ]
-    assert answers == [True, True, False]
-
-
-def test_command_works_with_a_node_that_does_not_know_the_field_pending(site, monkeypatch):
-    hf, _, _, resolve = site
-    payment = Payment(hf, "pending").call(holdfast.Processing(600))
-    send = holdfast.AsyncClient._send_resolve
-
-    async def send_to_old_node(client, request):
-        if request.pending is not None:
-            raise holdfast.BadRequest("pending: there is no such field", field="pending")
-        assert request.recorded == ""
-        return await send(client, request)
-
-    monkeypatch.setattr(holdfast.AsyncClient, "_send_resolve", send_to_old_node)
-    done = resolve("pending", "--token", payment.closed.token)
-    assert (done.exit_code, payment.closed) == (0, None)
-
-
-def test_command_works_with_a_node_that_does_not_know_the_condition(site, monkeypatch):
-    hf, _, _, resolve = site
-    send = holdfast.AsyncClient.resolve
-
-    async def send_to_old_node(*arguments, **options):
-        if "recorded" in options:
-            raise holdfast.BadRequest("recorded: there is no such field", field="recorded")
-        return await send(*arguments, **options)
-
-    monkeypatch.setattr(holdfast.AsyncClient, "resolve", send_to_old_node)
-    done = resolve(KEY, "--token", hf.read_lock(KEY).closed.token)
-    assert (done.exit_code, hf.read_lock(KEY).closed) == (0, None)
 
 
 def test_no_request_is_sent_while_a_call_that_may_record_an_outcome_holds_the_key(site):

@@ -32,7 +32,14 @@ class Socket:
         self.is_frozen = self.is_closed = False
         self.has_leader = True
         self._frames = asyncio.Queue()
-        greeting = {"version": 1, "node": node, "window": 999, "frame_operations_max": 9, "frame_bytes_max": 9_999}  # fmt: skip
+        greeting = {
+            "version": 1,
+            "node": node,
+            "window": 999,
+            "frame_operations_max": 9,
+            "frame_bytes_max": 9_999,
+            "heartbeat_ms": 1_500,
+        }
         notices = [[stream_wire.LEADER, 0, leader, leader]] if leader not in (None, node) else []
         self._frames.put_nowait([[stream_wire.HELLO, 0, greeting], *notices])
 

@@ -88,6 +88,7 @@ class Node:
             "window": self.window,
             "frame_operations_max": 512,
             "frame_bytes_max": 65_536,
+            "heartbeat_ms": 1_500,
         }
         hello = self.hello if self.hello is not None else [[numbers.HELLO, 0, told]]
         await socket.send_bytes(msgpack.packb(hello))
@@ -329,7 +330,7 @@ async def test_out_of_order_responses_reach_their_callers(serve, transport):
 async def test_client_falls_back_to_http_when_node_has_no_stream(
     serve, transport, monkeypatch, status
 ):
-    """If an old node or a proxy refuses WebSockets, the client must use plain HTTP, and try WebSockets again later."""
+    """If a proxy refuses WebSockets, the client must use plain HTTP, and try WebSockets again later."""
     node = await serve(Node(refuses_with=status))
     for _ in range(3):
         assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
@@ -722,7 +723,14 @@ async def test_watch_keeps_its_connection_when_client_switches_to_leader(
 
 async def test_leader_hint_in_first_frame_switches_client_to_leader(serve, transport, endpoints):
     leader = await serve(Node())
-    told = {"version": 1, "node": "n1", "window": 1_000, "frame_operations_max": 512, "frame_bytes_max": 65_536}  # fmt: skip
+    told = {
+        "version": 1,
+        "node": "n1",
+        "window": 1_000,
+        "frame_operations_max": 512,
+        "frame_bytes_max": 65_536,
+        "heartbeat_ms": 1_500,
+    }
     hello = [[numbers.HELLO, 0, told], [numbers.LEADER, 0, "n2", leader.url]]
     node = await serve(Node(hello=hello))
     chosen = endpoints(node.url, leader.url)

@@ -12,6 +12,7 @@ from holdfast.connection.stream import stream_frames
 from holdfast.connection.transport import FailedTry, NoResponse
 from holdfast.protocol import bodies, grants, stream_entries
 from holdfast.protocol.calls import CALLS_BY_TYPE
+from holdfast.protocol.stream_entries import MarkEntry
 from holdfast.results.granted import GrantBody, parse_grant_body
 from holdfast.stores.transport import build_outcome_body, success_response
 from holdfast.table.operations import Acquire, Attempt, Terms
@@ -72,8 +73,9 @@ def test_encoded_request_includes_optional_fields_only_if_they_are_set(body, exp
     assert on_the_wire(stream_frames.encode_request(body)) == expected
 
 
-def test_mark_without_a_note_goes_over_http_because_older_nodes_have_no_entry_for_it():
-    assert stream_frames.encode_request(bodies.MarkBody("s", 7, "pending", 0)) is None
+def test_mark_without_a_note_goes_over_the_stream():
+    entry = stream_frames.encode_request(bodies.MarkBody("s", 7, "pending", 0))
+    assert entry == MarkEntry(0, "s", 7, "pending", 0)
 
 
 @pytest.mark.parametrize(("hold", "item"), PREVIOUS_ITEMS.items())

@@ -106,7 +106,7 @@ async def test_heartbeat_advances_watch_revision(kit: Any, step: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("announced", "seconds"), [({"heartbeat_ms": 1_500}, 3.0), ({}, 11.5)], ids=["new", "0.4.0"]
+    ("announced", "seconds"), [({"heartbeat_ms": 1_500}, 3.0), ({"heartbeat_ms": 10_000}, 11.5)]
 )
 async def test_watch_fails_over_when_its_node_misses_a_heartbeat_and_no_sooner(
     kit: Any, step: Any, announced: dict[str, int], seconds: float
@@ -234,9 +234,8 @@ async def test_a_cancelled_wait_loses_no_event_and_a_closed_watch_ends(kit: Any,
 
 async def test_watch_on_sqlite_backend_is_refused_as_unsupported(tmp_path: Path) -> None:
     async with holdfast.connect(f"sqlite:///{tmp_path / 'locks.db'}") as client:
-        with pytest.raises(holdfast.Unsuitable) as lacking:
+        with pytest.raises(holdfast.Unsuitable, match="keeps no events"):
             client.watch()
-        assert isinstance(lacking.value, holdfast.Refused)  # what 0.1.0 raised
 
 
 def test_the_blocking_watch_is_an_iterator_with_a_timeout(threaded_cluster: Any, step: Any) -> None:

@@ -5,8 +5,6 @@ from celery import Celery
 
 import holdfast
 from holdfast.contrib.celery import OnceTask, client_of
-from kit.cluster import run_in_background
-from kit.waiting import block_until
 
 from ..test_tracing import outcomes, provider, spans
 
@@ -81,13 +79,3 @@ def test_span_tells_a_verified_result_from_an_executed_one(holdfast_cluster, spa
     collect = hf.once(KEY, recover=find, verify=True)(charge)
     assert [collect(each) for each in ("old", "new", "old")] == ["found", "charged", "found"]
     assert outcomes(spans("once")) == ["recovered", "executed", "already_done"]
-
-
-def test_verify_below_format_level_8_is_unsuitable_and_leaves_the_key_free(new_cluster):
-    cluster = new_cluster(nodes=1, settings="format_level_max: 7")
-    with run_in_background(cluster), holdfast.connect_sync(cluster.endpoints) as hf:
-        block_until(lambda: '"format_level": 7' in cluster.log(cluster.names[0]))
-        for verify in (True, "always"):
-            with pytest.raises(holdfast.Unsuitable, match=r"verify=.*format level 8"):
-                hf.once(KEY, recover=find, verify=verify)(charge)("new")
-        assert hf.once(KEY)(charge)("new") == "charged"

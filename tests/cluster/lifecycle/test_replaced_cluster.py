@@ -23,7 +23,6 @@ from kit.disasters import (
     take_data_away,
     two_clusters,
 )
-from kit.waiting import until
 
 ALARM = "it lacks those records, and has other fences"
 TOKENS = {"pay": "p" * 40, "mail": "m" * 40}
@@ -200,35 +199,6 @@ async def test_new_client_trusts_a_new_unprotected_local_cluster(new_cluster):
         await found_again(cluster)
         async with holdfast.connect(cluster.endpoints) as client:
             await Worker(client, Counter()).deliver()
-
-
-@pytest.mark.parametrize("settings", ["", "format_level_max: 8", "format_level_max: 9"])
-async def test_session_from_before_an_upgrade_notices_an_empty_cluster_that_an_operator_then_accepts(
-    new_cluster, settings
-):
-    charges, renewals = Counter(), []
-    async with (
-        new_cluster(nodes=1, settings="format_level_max: 8") as cluster,
-        holdfast.connect(cluster.endpoints, ttl=3, on_renewed=renewals.append) as client,
-    ):
-        worker = Worker(client, charges)
-        await worker.verifying(1)
-        await cluster.kill("n1")
-        cluster.config_path.write_text(
-            cluster.config_path.read_text().replace("format_level_max: 8", "")
-        )
-        await cluster.start("n1")
-        await worker.payment(2)
-        renewals.clear()
-        await until(lambda: renewals)
-
-        await found_again(cluster, settings)
-        async with client.lock("plain"):
-            await worker.expect_refusals()
-        await client.start_verification(reason="no backup", operator="olga")
-        await worker.verifying(1)
-        await worker.verifying(0)
-    assert charges == Counter(range(3))
 
 
 async def test_worker_that_met_an_empty_cluster_goes_on_after_a_restore_without_backup(new_cluster):

@@ -15,7 +15,7 @@ from holdfast_coordinator.offline.backups import BackupError, Origin
 
 
 def report(incarnation, index=50, term=3, leader=None):
-    body = json.loads((Path(__file__).parents[2] / "fixtures/reports/ef995336.json").read_bytes())
+    body = json.loads((Path(__file__).parents[2] / "fixtures/reports/dc8def61.json").read_bytes())
     body["storage"]["snapshot_index"], body["incarnation"]["configured"] = index, incarnation
     return decode_response({**body, "term": term, "leader": leader}, NodeReportView)
 

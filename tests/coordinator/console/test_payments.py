@@ -14,7 +14,6 @@ from coordinator.console.scene import HOSTILE
 from coordinator.console.test_closed_keys import button, confirm, download
 from holdfast.cli.closed_keys import closed_csv
 from kit.payments import CHARGEBACK, PAID, STATES, Payment, leave_every_state
-from kit.waiting import until
 
 pytestmark = [
     pytest.mark.release,
@@ -118,20 +117,6 @@ async def test_key_that_becomes_pending_while_the_request_travels_needs_a_new_de
         await page.reload()
         await button(page, "Resolve as not done").click()
         await expect(await confirm(page, "Resolve and reopen")).to_contain_text(answer)
-
-
-@pytest.mark.parametrize("level", [10, 11])
-async def test_key_is_resolved_below_the_format_level_of_the_condition(new_cluster, page, level):
-    async with new_cluster(nodes=1, settings=f"format_level_max: {level}") as old:
-        await until(lambda: f'"format_level": {level}' in old.log("n1"))
-        with holdfast.connect_sync(old.url("n1")) as hf:
-            await to_thread(Payment(hf, "old", find=None).call, fail="response")
-        await page.goto(f"{old.url('n1')}/ui/#/lock/old")
-        await button(page, "Resolve as done").click()
-        await page.get_by_label("The provider's reference").fill("ch_1")
-        dialog = await confirm(page, "Record as paid")
-        await expect(dialog).to_contain_text("Your decision is recorded.")
-        await page.goto("about:blank")
 
 
 async def test_overriding_an_unbooked_outcome_needs_consent_to_the_loss(cluster, hf, page):

@@ -51,10 +51,9 @@ async def test_console_shows_periods_as_text_until_they_end_and_names_imported_r
     await expect(banner).to_have_count(0)
 
 
-@pytest.mark.parametrize(("status", "code"), [(404, "not_found"), (403, "forbidden")])
-async def test_console_works_with_a_node_that_lists_no_periods(cluster, page, status, code):
+async def test_console_works_for_an_identity_that_may_not_list_periods(cluster, page):
     await page.route(
-        "**/v1/verification*", lambda route: route.fulfill(status=status, json={"code": code})
+        "**/v1/verification*", lambda route: route.fulfill(status=403, json={"code": "forbidden"})
     )
     await page.goto(f"{cluster.url('n1')}/ui/#/cluster")
     await expect(page.get_by_role("heading", name="Nodes")).to_be_visible()

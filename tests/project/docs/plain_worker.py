@@ -174,8 +174,7 @@ class Worker:
             self._tell("release", grant)
             raise
         except NoEffect:
-            is_below_level_8 = "recovering" in grant and "doubt_age_ms" not in grant
-            self._tell("release", grant, outcome="failed" if is_below_level_8 else "no_effect")
+            self._tell("release", grant, outcome="no_effect")
             raise
         except Exception as error:
             self._tell("release", grant, outcome="failed", error=type(error).__name__)
@@ -197,11 +196,10 @@ class Worker:
         if "code" in grant:
             raise Refused(grant["code"])
         is_lookup = "lookup" in flags or "verification" in grant
-        if not is_lookup and "doubt_age_ms" in grant:
+        if not is_lookup and "recovering" in grant:
             self._tell("mark", grant, mark="lookup")
             is_lookup = True
-        must_ask = is_lookup or "recovering" in grant
-        if must_ask and (found := self._end(grant, self._recover, arguments)) is not NOTHING:
+        if is_lookup and (found := self._end(grant, self._recover, arguments)) is not NOTHING:
             return found
         if "doubt_check_after_ms" in grant:
             self._tell("release", grant, outcome="no_effect")

@@ -16,7 +16,6 @@ from typing import Final
 
 import holdfast
 from holdfast import wire
-from holdfast.cli.closed_keys.conditional_resolution import resolve_as_seen
 from holdfast.cli.closed_keys.decisions import REOPEN, REOPEN_NEW_KEY, Decision, is_same_result
 from holdfast.cli.closed_keys.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.formatting import describe_state, format_result, is_import_event
@@ -141,9 +140,10 @@ class Batch:
         decision, before = item.decision, (item.status, item.detail)
         item.status, item.detail = Status.UNKNOWN, "the request may have been applied"
         try:
-            is_resolved = await resolve_as_seen(
-                client,
-                seen,
+            is_resolved = await client.resolve(
+                seen.key,
+                token=seen.token,
+                recorded=seen.recorded,
                 reason=decision.reason,
                 operator=self._operator,
                 result=decision.result,
@@ -247,7 +247,7 @@ def awaits_booking(closed: holdfast.Closure | None, result: str | None) -> bool:
     doubt = None if closed is None else closed.doubt
     if doubt is None or result is None:
         return False
-    # An older node stores the result as it was sent.
+    # A note that an earlier release has stored has the result as it was sent.
     spellings = (result, wire.normalize_prefix(result))
     return any(doubt.note == wire.build_resolved_note(each) for each in spellings)
 

@@ -91,7 +91,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
         body: The JSON body, if there is one.
         is_idempotent: Whether the request may be sent again after a try with an unknown outcome.
         failover_codes: The refusals after which the next node is asked, besides `no_leader` and `overloaded`. A node may
-            report a conflict because it does not know a new member yet, and an older node may lack the route.
+            report a conflict because it does not know a new member yet, and a node of the previous release may lack a new route.
     """
 
     method: str

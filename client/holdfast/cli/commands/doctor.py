@@ -6,7 +6,6 @@ import asyncio
 import os
 import tempfile
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -43,8 +42,6 @@ from holdfast.health.mixed_clusters import find_mixed_clusters
 from holdfast.health.stalled_nodes import explain_stalls
 from holdfast.protocol.cluster.advice import advise_on_wrong_http_address
 from holdfast.protocol.cluster.node_report import ReconcilerSummary
-from holdfast.protocol.decoding import decode_response
-from holdfast.protocol.views import ClusterView
 from holdfast.results.reports import view_of
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.wall_clock import wall_time_ms
@@ -183,21 +180,8 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
 
 
 async def _poll(client: holdfast.AsyncClient) -> ClusterPoll:
-    """Poll every node, and add the member list to the reports of versions that leave it out."""
-    poll = await poll_all_members(client, load_credentials().tls)
-    if all(view_of(report).members for report in poll.reports):
-        return poll
-    statuses = [
-        each
-        for each in (await client.statuses()).values()
-        if isinstance(each, holdfast.ClusterInfo)
-    ]
-    members = {status.node: decode_response(status.raw, ClusterView).nodes for status in statuses}
-    reports = (
-        replace(report, raw={"members": members.get(report.node, ()), **report.raw})
-        for report in poll.reports
-    )
-    return replace(poll, reports=tuple(reports))
+    """Poll every node, also the members that the endpoints leave out."""
+    return await poll_all_members(client, load_credentials().tls)
 
 
 async def _check_http_addresses(poll: ClusterPoll) -> list[Finding]:

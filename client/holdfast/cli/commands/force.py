@@ -8,11 +8,11 @@ from typing import Final
 import click
 
 from holdfast.cli import exit_codes
-from holdfast.cli.connection import call_client_or_exit, endpoints_option, find_store_kind
+from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.layout import find_terminal_width
 from holdfast.cli.options import json_option, operator_option, reason_option
-from holdfast.cli.output import fail, print_json, print_line, print_notice, print_warning
+from holdfast.cli.output import fail, print_json, print_line, print_notice
 from holdfast.errors import Unsuitable
 from holdfast.fencing import Stale
 
@@ -52,8 +52,7 @@ def force(
     --ledger passes the floor to a payment ledger; pass it to other systems yourself. Repeating the command with the
     released hold's --token returns the same floor.
 
-    On a SQL or Redis store, a holder that runs Holdfast 0.5.0 or older loses all its locks, not only this one. These stores
-    have no history, so the force is logged to standard error, with the operator and the reason.
+    SQL and Redis stores have no history, so there the force is logged to standard error, with the operator and the reason.
 
     \b
     Exit codes:
@@ -69,8 +68,6 @@ def force(
         lambda client: client.force_release(key, reason=reason, operator=operator, token=token),
     )
     print_notice(f"lock released; if a later step fails, retry with --token {ended.tokens[-1]}")
-    if find_store_kind(endpoints) is not None:
-        print_warning("if the holder runs Holdfast 0.5.0 or older, it loses all its locks")
     floor_raised = None if ledger is None else raise_ledger_minimum_fence(ledger, key, ended.floor)
     if as_json:
         print_json(

@@ -105,7 +105,7 @@ async def _print_history(
         page = await client.history_page(key, since=since, until=until, limit=1)
         for late in () if as_json else page.late_writes:
             print_line(format_late_write(late))
-        if page.horizon is None:  # there are no events, or the node is of an older version
+        if page.horizon is None:  # there are no events
             if count == 0:
                 print_notice(
                     f"no events of this key are recorded since revision {page.first_revision}"

@@ -15,7 +15,6 @@ from holdfast.cli import exit_codes
 from holdfast.cli.arguments import INPUT_FILE, SecondsRange
 from holdfast.cli.closed_keys import decisions
 from holdfast.cli.closed_keys.batch_resolution import awaits_booking
-from holdfast.cli.closed_keys.conditional_resolution import resolve_as_seen
 from holdfast.cli.closed_keys.resolve_file import FileRequest, list_risks, resolve_file
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import format_closed_key_reason, format_result
@@ -241,16 +240,16 @@ async def _send(
     client: holdfast.AsyncClient, request: _KeyRequest, seen: holdfast.Closure | None
 ) -> bool:
     """Ask the store to resolve the key, and return whether it did. If a record was `seen`, it must be unchanged."""
-    options: dict[str, Any] = {
-        "reason": request.reason,
-        "operator": request.operator,
-        "result": request.result,
-        "retain": request.retain,
-        "new_idempotency_key": request.new_idempotency_key,
-    }
-    if seen is None:
-        return await client.resolve(request.key, token=request.token, **options)
-    return await resolve_as_seen(client, seen, **options)
+    return await client.resolve(
+        request.key,
+        token=request.token if seen is None else seen.token,
+        recorded=None if seen is None else seen.recorded,
+        reason=request.reason,
+        operator=request.operator,
+        result=request.result,
+        retain=request.retain,
+        new_idempotency_key=request.new_idempotency_key,
+    )
 
 
 def _fail_unresolved(request: _KeyRequest, seen: holdfast.Closure | None) -> NoReturn:

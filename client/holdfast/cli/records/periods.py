@@ -29,27 +29,15 @@ _CAUSES: Final = {
 }
 
 
-def _is_cluster_too_old(error: holdfast.HoldfastError) -> bool:
-    return isinstance(error, holdfast.Refused) and (
-        error.code == Code.NOT_FOUND
-        or (error.code == Code.CONFLICT and "format level" in error.detail)
-    )
-
-
 @contextlib.contextmanager
 def explain_refusal(action: str, rights: str) -> Iterator[None]:
-    """Add advice to an error raised in the block if the cluster's version is too old for `action`, or the caller lacks `rights`."""
+    """Add advice to an error raised in the block if the caller lacks the `rights` that `action` needs."""
     try:
         yield
     except holdfast.Refused as error:
         if error.code == Code.FORBIDDEN:
             raise holdfast.NotAllowed(f"{error}. To {action}, it needs {rights}") from error
-        if not _is_cluster_too_old(error):
-            raise
-        raise holdfast.Unsuitable(
-            f"the cluster is too old to {action} ({error}); upgrade all nodes, and check with `holdfast doctor` that the "
-            "format level has risen"
-        ) from error
+        raise
 
 
 def format_keys(prefix: str) -> str:
@@ -108,8 +96,6 @@ async def check_periods(
     except holdfast.NotAllowed:
         return [Finding(CHECK, "ok", (), "unknown: listing periods needs the right `read`")], None
     except holdfast.HoldfastError as error:
-        if _is_cluster_too_old(error):
-            return [], None
         return [Finding(CHECK, "warning", (), f"the periods are unknown: {error}", "retry")], None
     findings = [
         Finding(CHECK, "bad", (), format_period(each), CLUSTER_REPLACED_DETAIL)

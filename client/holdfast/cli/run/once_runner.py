@@ -207,7 +207,7 @@ class _OnceRun:
     async def _outwait_previous_command(self, grant: holdfast.Grant) -> None:
         """If the previous holder lost the lock, wait until its command must have stopped. Assume the same `--ttl` and `--grace`.
 
-        time 0   a hold is forced, or expires under a release before 0.5.0; its command gets SIGTERM, and keeps working
+        time 0   a hold is forced, or expires while its machine is paused; its command gets SIGTERM, and keeps working
         time 1   without this wait, `--recover` finds no result, and the command starts again
         time 2   the first command finishes within its grace period
         """

@@ -271,8 +271,8 @@ class StreamConnection:
 
     @property
     def can_watch(self) -> bool:
-        """Whether the connection can carry another watch. Older nodes cannot, because they send no watch heartbeats."""
-        return self.heartbeat_ms < math.inf and len(self._listeners) < stream_wire.WATCHES_MAX
+        """Whether the connection can carry another watch."""
+        return len(self._listeners) < stream_wire.WATCHES_MAX
 
     @property
     def has_watches(self) -> bool:
@@ -412,7 +412,7 @@ class StreamConnection:
         self._pending_max = max(1, self._window - WINDOW_RESERVE)
         self._outbox.operations_max = greeting.frame_operations_max
         self._outbox.bytes_max = greeting.frame_bytes_max
-        self.heartbeat_ms = greeting.heartbeat_ms or math.inf
+        self.heartbeat_ms = greeting.heartbeat_ms
         for entry in pushed:
             self._handle_push(entry)
 

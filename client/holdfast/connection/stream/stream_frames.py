@@ -14,7 +14,7 @@ import msgspec
 from holdfast.connection.error_responses import response_from_http
 from holdfast.connection.transport import FailedTry, NoResponse, Response
 from holdfast.protocol import stream_entries as entries
-from holdfast.protocol.bodies import AcquireBody, MarkBody
+from holdfast.protocol.bodies import AcquireBody
 from holdfast.protocol.requests import Request, request_fields
 from holdfast.protocol.stream_entries import Entry as Entry
 from holdfast.protocol.stream_entries import (
@@ -47,8 +47,6 @@ def encode_request(request: Request) -> Entry | None:
         if request.request_id is None or (request.key is None) == (request.keys is None):
             return None
         given["names"] = given.pop("keys" if request.key is None else "key")
-    elif isinstance(request, MarkBody) and request.note is None:
-        return None  # only a note proves format level 9, and thus a node that knows the entry
     if given.get("session") is not None:
         for entry_type, names in layouts:
             if names.issuperset(given):

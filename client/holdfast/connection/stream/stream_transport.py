@@ -1,7 +1,7 @@
 """The default cluster transport: one WebSocket stream for each endpoint in use, with plain HTTP as the fallback.
 
 When a stream breaks, its requests raise `NoResponse`. The client retries them elsewhere under the same request ids, and
-watches resume after their last revision. If an old node or a proxy refuses the stream, HTTP is used and the stream is
+watches resume after their last revision. If a node or a proxy refuses the stream, HTTP is used and the stream is
 retried later. A stream that has fallen silent keeps its open requests, but gets no new ones.
 
 A TLS handshake costs a node as much as dozens of renewals, and the clients of a failed node all need one within seconds. If they

@@ -25,7 +25,6 @@ export function forceRelease(lock, holder) {
       describeSuccession(lock, isPermit),
       hasRecords ? "If the hold is an attempt of once(), the attempt's key is left in doubt." : null,
       `${name} is notified at its next lease renewal.`,
-      store ? "If it runs Holdfast 0.5.0 or older, it loses all its locks." : null,
     ].filter(Boolean),
     cannot: [isPermit ? PERMIT_WARNING : STALE_WRITES_WARNING],
     verb: "End the hold",

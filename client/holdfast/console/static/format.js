@@ -9,7 +9,7 @@ export const count = (value) => number.format(value);
 // "1 lock", "2 locks"
 export const pluralize = (value, noun, nouns = `${noun}s`) => `${count(value)} ${value === 1 ? noun : nouns}`;
 
-// "0.4 s", "12 s", "4 min 5 s", "3 h 12 min", "2 d 3 h". On a store, workers of older releases record no times.
+// "0.4 s", "12 s", "4 min 5 s", "3 h 12 min", "2 d 3 h". A store's row may lack its times.
 export function duration(ms) {
   if (Number.isNaN(ms)) return "an unknown time";
   const seconds = Math.max(0, ms) / 1000;

@@ -8,12 +8,12 @@ const CAUSES = { restore: "after a restore", failover: "after a failover", missi
 const LISTED_MAX = 5;
 const FOUNDER = "holdfast found"; // the operator of a new cluster's first period
 
-// An older node lacks the call, and an identity may lack the right to read. Neither has periods to show.
+// An identity that lacks the right to read has no periods to show.
 export async function loadPeriods() {
   try {
     return (await readLocal("verification")).periods;
   } catch (problem) {
-    if (problem instanceof ApiError && ["not_found", "forbidden"].includes(problem.code)) return [];
+    if (problem instanceof ApiError && problem.code === "forbidden") return [];
     throw problem;
   }
 }

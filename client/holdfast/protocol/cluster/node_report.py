@@ -1,7 +1,7 @@
 """The diagnostic report of a node, which contains no key, owner or secret.
 
-Commands decode the reports of older and newer nodes too. So every field that was added after the first release has a default, and
-a field with a fixed set of values is a plain `str`. A section of the report is None only if the node is too old to send it.
+During a rolling upgrade, commands also decode the reports of the previous release and of the next one. So a new field needs a
+default, and a field with a fixed set of values is a plain `str`.
 """
 
 from __future__ import annotations
@@ -81,9 +81,9 @@ class HistoryUsage(msgspec.Struct, frozen=True):
     needed_bytes: wire.Count
     """The size that `retention_ms` needs at the rate of the retained events."""
     retention_ms: wire.Count
-    damaged: wire.AddedLater[bool] = False
+    damaged: bool = False
     """Whether damage has been found and is not yet salvaged."""
-    gaps: wire.AddedLater[wire.HistoryGaps[tuple[EventGap, ...]]] = ()
+    gaps: wire.HistoryGaps[tuple[EventGap, ...]] = ()
 
 
 class TimingStatus(msgspec.Struct, frozen=True):
@@ -195,17 +195,17 @@ class StorageView(msgspec.Struct, frozen=True):
     """Used space on the file system of the data directory."""
     store_bytes: wire.Count = 0
     """The size of the records and the history on disk."""
-    damage: wire.AddedLater[str | None] = None
+    damage: str | None = None
     """What is damaged, while the node serves no clients and awaits a peer's snapshot.
 
     The report then describes an empty lock table.
     """
-    removed_for_room: wire.AddedLater[bool] = False
+    removed_for_room: bool = False
     """Whether nothing is damaged, although `damage` is set: the node has removed its outdated store to make room for the leader's.
     """
-    waiting_for_copy: wire.AddedLater[bool] = False
+    waiting_for_copy: bool = False
     """Whether the node is damaged, and no peer is sending it a snapshot."""
-    scrub_age_seconds: wire.AddedLater[wire.Count] = 0
+    scrub_age_seconds: wire.Count = 0
     """The time since all files of the store were last verified, or since the start."""
 
 
@@ -222,7 +222,7 @@ class LockCountsView(msgspec.Struct, frozen=True):
     forced_total: wire.Count
     delayed: wire.Count = 0
     """Keys closed for a delay."""
-    in_doubt: wire.SetByNodes[wire.Count | None] = None
+    in_doubt: wire.Count = 0
     """The number of keys in doubt, as in `doubts`."""
     done: wire.Count = 0
     attempts: wire.Count = 0
@@ -236,7 +236,7 @@ class LockCountsView(msgspec.Struct, frozen=True):
 
 
 class LimitsView(msgspec.Struct, frozen=True):
-    """The four replicated limits that older command-line clients read. The report's `usage` field has all capacity limits."""
+    """The replicated limits of stored results and of Redis keys. The report's `usage` field has all capacity limits."""
 
     done_max: wire.Count
     done_bytes_max: wire.Count
@@ -255,14 +255,14 @@ class ConfigView(msgspec.Struct, frozen=True):
     """Whether the last reload was refused."""
     secondary_secret: bool
     """Whether a second cluster secret is valid, as during a rotation."""
-    concerns: wire.AddedLater[dict[str, list[str]]] = {}
+    concerns: dict[str, list[str]] = {}
     """The names of up to 32 settings for each kind of problem: `placeholder_secret`, `placeholder_token`, `literal_pattern`,
-    `insecure`, `plaintext_tokens`, `plaintext_raft` and `needs_restart`. Absent on older nodes.
+    `insecure`, `plaintext_tokens`, `plaintext_raft` and `needs_restart`.
     """
 
 
 class IncarnationView(msgspec.Struct, frozen=True):
-    """The configured and the actual fencing token epoch. A restore needs an `incarnation` above both. Absent on older nodes."""
+    """The configured and the actual fencing token epoch. A restore needs an `incarnation` above both."""
 
     configured: wire.Count
     """The value in this node's cluster.yml."""
@@ -282,8 +282,8 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     """The diagnostic report of one node, returned by `GET /v1/cluster/node`."""
 
     cluster: str
-    cluster_id: wire.AddedLater[wire.ClusterId | None] = None
-    """The id that tells clusters of the same name apart. Null until the cluster's first session, and absent on older nodes."""
+    cluster_id: wire.ClusterId | None = None
+    """The id that tells clusters of the same name apart. Null until the cluster's first session."""
     node: str
     """The name of the responding node."""
     version: str
@@ -297,7 +297,7 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     commit_index: wire.Count
     applied_index: wire.Count
     leader_changes: wire.Count
-    """The newly elected leaders that this process has seen. Older nodes also count a leader that they hear again."""
+    """The newly elected leaders that this process has seen."""
     clock_us: wire.Count
     """The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful."""
     boot: wire.Count
@@ -306,27 +306,27 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     """How often the event loop stalled for half an election timeout."""
     peers: list[PeerReport]
     syncs: DiskSyncTimes
-    timing: wire.AddedLater[wire.SetByNodes[TimingStatus | None]] = None
-    backlog: wire.AddedLater[wire.SetByNodes[BacklogStatus | None]] = None
-    throttle: wire.AddedLater[ThrottleStatus] = ThrottleStatus()
+    timing: TimingStatus
+    backlog: BacklogStatus
+    throttle: ThrottleStatus = ThrottleStatus()
     storage: StorageView
     certificates: list[CertificateReport]
     settings: dict[str, str]
     """The settings that must match on all nodes, as text or as a digest."""
     locks: LockCountsView
-    doubts: wire.SetByNodes[DoubtSummary | None] = None
-    reconcilers: wire.SetByNodes[ReconcilerSummary | None] = None
-    backups: wire.SetByNodes[BackupSummary | None] = None
-    limits: wire.SetByNodes[LimitsView | None] = None
-    redis_databases: wire.SetByNodes[RedisDatabasesView | None] = None
-    usage: wire.SetByNodes[list[LimitUsage] | None] = None
-    history: wire.SetByNodes[HistoryUsage | None] = None
-    config: wire.SetByNodes[ConfigView | None] = None
-    incarnation: wire.AddedLater[wire.SetByNodes[IncarnationView | None]] = None
+    doubts: DoubtSummary
+    reconcilers: ReconcilerSummary
+    backups: BackupSummary
+    limits: LimitsView
+    redis_databases: RedisDatabasesView
+    usage: list[LimitUsage]
+    history: HistoryUsage
+    config: ConfigView
+    incarnation: IncarnationView
     members: MemberList = []
-    directories: wire.AddedLater[list[str]] = []
-    """The ids of this node's data directory, and of those that it knows of other members. Absent on older nodes."""
-    refused_directories: wire.SetByNodes[dict[str, _Refusal] | None] = None
+    directories: list[str] = []
+    """The ids of this node's data directory, and of those that it knows of other members."""
+    refused_directories: dict[str, _Refusal]
     """The members whose data directory this node refuses, by name; the node itself if it was rolled back."""
 
 

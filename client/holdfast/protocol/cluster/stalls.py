@@ -14,8 +14,6 @@ class StallCause(StrEnum):
     """The resource for which a stalled node's event loop is waiting."""
 
     DISK = "disk"
-    LOG = "log output"
-    """Only nodes before 0.6.0 wait for their log."""
     OTHER = "event loop"
 
 

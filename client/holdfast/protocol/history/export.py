@@ -14,8 +14,8 @@ In msgpack a record is the list of its members in the order of `LockEventView`, 
 last one that is present. So the line of a record determines its hashed bytes, and the check needs no second copy of the data. A
 file that continues another one continues its chain: its first `before` is the last `hash` of the other file.
 
-In a `resolved` record, `mode` is the text of a JSON array of the results before and after, because earlier versions reject new
-members.
+In a `resolved` record, `mode` is the text of a JSON array of the results before and after, because the previous release rejects
+new members.
 
 An export that spans a restore has format 2: there the revisions jump to the first of the new incarnation, and the chain continues.
 

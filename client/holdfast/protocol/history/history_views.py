@@ -90,7 +90,7 @@ class HistoryPage(msgspec.Struct, frozen=True):
     late_writes: LateWrites = []
     consistency: wire.Local = msgspec.UNSET
     age_ms: wire.Age = msgspec.UNSET
-    first_wall_ms: wire.AddedLater[wire.Count | None] = None
+    first_wall_ms: wire.Count | None = None
     """The time of `first_revision` in Unix milliseconds. Null if there are no events."""
     gaps: wire.HistoryGaps[list[EventGap]] | msgspec.UnsetType = msgspec.UNSET
     """The lost events within the requested range, on every page. Absent if there are none."""
@@ -133,7 +133,7 @@ class GrantStatistics(msgspec.Struct, frozen=True):
     held_ms: DurationsView | None
     """The time from the grant to its end."""
     since_revision: wire.Count
-    since_wall_ms: wire.AddedLater[wire.Count | None] = None
+    since_wall_ms: wire.Count | None = None
     """The time of `since_revision` in Unix milliseconds."""
 
 
@@ -154,9 +154,9 @@ class ExplanationView(msgspec.Struct, frozen=True):
     age_ms: wire.Age = msgspec.UNSET
     holder_count: wire.Count | msgspec.UnsetType = msgspec.UNSET
     """The total number of holders, if `holders` is truncated."""
-    last_end: wire.AddedLater[LockEventView | None] = None
+    last_end: LockEventView | None = None
     """The key's newest `ended` event."""
-    first_wall_ms: wire.AddedLater[wire.Count | None] = None
+    first_wall_ms: wire.Count | None = None
     """The time at which the retained history begins, as in `HistoryPage`."""
 
 
@@ -172,7 +172,7 @@ class StreamStartEvent(msgspec.Struct, frozen=True):
     """The oldest retained revision."""
     node: str = ""
     heartbeat_ms: wire.Milliseconds = 10_000
-    """The time without an event after which the node sends a heartbeat. Older nodes omit the field, and wait 10 s."""
+    """The time without an event after which the node sends a heartbeat."""
 
 
 class StreamEndEvent(msgspec.Struct, frozen=True):

@@ -27,7 +27,7 @@ export class Cleanup {
   constructor(
     private readonly transport: Transport,
     private readonly path: "locks/release" | "locks/cancel",
-    private body: object,
+    private readonly body: object,
   ) {}
 
   /** Send the request, and return its response if that is final: a success, or the news that the hold is gone. Never throws. */
@@ -37,10 +37,7 @@ export class Cleanup {
       .catch(() => undefined);
     if (!response) return undefined;
     const { problem } = response;
-    if (!problem || isHoldGone(problem)) return response;
-    // An older cluster, below format level 8, refuses a release that names its error.
-    if (problem.code === "conflict") this.body = { ...this.body, error: undefined };
-    return undefined;
+    return !problem || isHoldGone(problem) ? response : undefined;
   }
 
   /** Repeat the request in the background, and return its final response, or undefined if `lease` ends first. */

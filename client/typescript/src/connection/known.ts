@@ -29,10 +29,6 @@ export class KnownCluster {
       );
   }
 
-  forget(): void {
-    this.id = undefined;
-  }
-
   reportReplacement(): void {
     if (this.#reportedId === this.id) return;
     this.#reportedId = this.id;

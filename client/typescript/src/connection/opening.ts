@@ -15,8 +15,6 @@
 //     4. The request reaches B. By its silence, A was alive after that work, so B refuses only this client. Others may repeat work.
 //     5. The client sees that the request was late, and that the response has no id (`mustOpenAgain`).
 //     6. It opens another session, with the true silence and twice the allowance. B now learns that it is a replacement.
-//
-// Older nodes reject the silence or the id, so these fields are dropped one by one.
 
 import type * as wire from "../wire.js";
 import type { KnownCluster } from "./known.js";
@@ -25,24 +23,13 @@ import type { Transport } from "./transport.js";
 
 /** The time allowed for a request that opens a session to reach the lock table. */
 export const TRANSIT_MS = 1_000;
-/** The client's own refusal of `once` and `payment` at a cluster that `isForeign`. */
-export const FOREIGN_CLUSTER: wire.Problem = {
-  code: "cluster_replaced",
-  status: 409,
-  detail:
-    "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. If data is missing, start the nodes on their earlier data, or restore it. If this is the right cluster, end the block with `holdfast verification start --reason TEXT --operator NAME`",
-};
 
 interface Opening {
   response: Response<wire.Lease>;
-  /** Whether the client knew a cluster when the opening began. */
-  knewCluster: boolean;
-  /** The cluster that the last request has named. */
+  /** The cluster that the request has named, if the client knew one. */
   namedCluster: string | undefined;
   /** Whether the request took longer than `transitMs`, and so may have understated the silence. */
   isLate: boolean;
-  /** Whether this is another cluster than the known one, and too old to refuse `once` and `payment` itself. */
-  isForeign: boolean;
 }
 
 /** Ask the cluster to open a session. `transitMs` is the time allowed for the request to arrive. */
@@ -56,29 +43,12 @@ export async function requestSession(
   const send = (fields: object) =>
     transport.post<wire.Lease>("sessions", () => ({ ...body, ...fields }), options);
   const namedCluster = known.id;
-  if (!namedCluster)
-    return {
-      response: await send({}),
-      knewCluster: false,
-      namedCluster,
-      isLate: false,
-      isForeign: false,
-    };
+  if (!namedCluster) return { response: await send({}), namedCluster: undefined, isLate: false };
 
   const silenceMs = known.measureSilenceMs() + transitMs;
-  let response = await send({ cluster_id: namedCluster, silence_ms: silenceMs });
+  const response = await send({ cluster_id: namedCluster, silence_ms: silenceMs });
   const isLate = !response.problem && silenceMs < known.measureSilenceMs();
-  if (isNodeTooOld(response)) response = await send({ cluster_id: namedCluster });
-  if (!isNodeTooOld(response))
-    return { response, knewCluster: true, namedCluster, isLate, isForeign: false };
-
-  // The node is too old even for the id, so the client must judge this cluster itself.
-  const listed = await transport.post<wire.Periods>("verification", () => undefined, options);
-  const isAccepted = listed.data?.periods.some(showsRestoreOrConsent);
-  response = await send({});
-  if (isAccepted && response.data && !response.data.cluster_id) known.forget();
-  const isForeign = response.data?.cluster_id !== known.id;
-  return { response, knewCluster: true, namedCluster: undefined, isLate, isForeign };
+  return { response, namedCluster, isLate };
 }
 
 /**
@@ -92,22 +62,12 @@ export function mustOpenAgain(opening: Opening, granted: wire.Lease, known: Know
 
   // A first opening names no cluster, so none would refuse its session. If the endpoints lead to two clusters, the session must
   // therefore exist only at the one that is known now. Another try may have reached the other, or another opening answered first.
-  const hasJustLearnedCluster = !opening.knewCluster && known.id !== undefined;
+  const hasJustLearnedCluster = opening.namedCluster === undefined && known.id !== undefined;
   const mayExistElsewhere = opening.response.mayHaveActed || granted.cluster_id !== known.id;
   return hasJustLearnedCluster && mayExistElsewhere;
 }
 
 /** Return whether the `granted` session is at another cluster than the known one, so that it serves only plain locks. */
 export function isAtOtherCluster(opening: Opening, granted: wire.Lease): boolean {
-  const isNameUnconfirmed = opening.namedCluster !== undefined && !granted.cluster_id;
-  return opening.isForeign || isNameUnconfirmed;
-}
-
-function isNodeTooOld({ problem }: Response<unknown>): boolean {
-  return problem?.code === "bad_request" || problem?.code === "conflict";
-}
-
-/** A period of verification on all keys shows a restore or an operator's consent, unless `holdfast found` has started it. */
-function showsRestoreOrConsent(period: wire.Periods["periods"][number]): boolean {
-  return period.prefix === "" && period.operator !== "holdfast found";
+  return opening.namedCluster !== undefined && !granted.cluster_id;
 }

@@ -23,13 +23,7 @@ import { Hold, type HoldSession } from "./hold.js";
 import type { KnownCluster } from "./known.js";
 import { Lease } from "./lease.js";
 import { PROMPT_RESPONSE_MS, HEDGE_AFTER_MS_MAX } from "./nodes.js";
-import {
-  FOREIGN_CLUSTER,
-  isAtOtherCluster,
-  mustOpenAgain,
-  requestSession,
-  TRANSIT_MS,
-} from "./opening.js";
+import { isAtOtherCluster, mustOpenAgain, requestSession, TRANSIT_MS } from "./opening.js";
 import type { Place } from "./places.js";
 import type { Response } from "./request.js";
 import type { Signals } from "./signals.js";
@@ -55,7 +49,6 @@ export class Session implements HoldSession {
   #isRetired = false;
   // What the opening has found: see `Opening` in opening.ts.
   #namedCluster: string | undefined;
-  #isForeign = false;
 
   constructor(
     readonly transport: Transport,
@@ -91,11 +84,6 @@ export class Session implements HoldSession {
     signals: Signals,
     terms: AskTerms,
   ): Promise<Answer<Hold> | typeof LAPSED> {
-    if (call.attempt && this.#isForeign) {
-      await this.retire(); // the next call checks again
-      return { problem: FOREIGN_CLUSTER };
-    }
-
     const id = ++this.#lastRequestId;
     this.#unfinished.add(id);
     let response: Response<wire.Grant>;
@@ -212,7 +200,6 @@ export class Session implements HoldSession {
     if (wire.isSessionGone(problem)) return LAPSED;
     if (problem) throw errorFromProblem(problem, "no session could be opened");
     this.#namedCluster = opening.namedCluster;
-    this.#isForeign = opening.isForeign;
     this.#begin(sentAt, granted); // also lets `known` learn the id in the response
 
     if (mustOpenAgain(opening, granted, known)) {

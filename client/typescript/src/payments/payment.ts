@@ -15,9 +15,7 @@ import {
   InDoubt,
   PayloadMismatch,
   Pending,
-  Refused,
   UnknownOutcome,
-  Unsuitable,
   warn,
 } from "../errors.js";
 import type { Attempt } from "../grant.js";
@@ -204,16 +202,7 @@ export class PaymentCall extends OnceCall {
 
   override async takeKey(): Promise<void> {
     this.#requestedAt = now();
-    try {
-      await super.takeKey();
-    } catch (cause) {
-      const field = cause instanceof Refused && cause.code === "bad_request" && cause.problem.field;
-      if (!(cause instanceof Unsuitable || /^(attempt|body)\b/.test(field || ""))) throw cause;
-      throw new Unsuitable(
-        "payment needs format level 9, and a node runs an older version; upgrade all nodes",
-        { cause },
-      );
-    }
+    await super.takeKey();
   }
 
   /** Add a note to the error of a call that has neither sent the payment nor recorded an outcome. */

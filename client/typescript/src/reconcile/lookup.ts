@@ -98,7 +98,7 @@ export function checkSettings(options: ReconcileOptions, furtherNames = ""): Set
   };
 }
 
-/** @internal Yield the pages of a list of open keys. A list by `due` can have keys that are not due. */
+/** @internal Yield the pages of a list of open keys. */
 export async function* listPages(
   core: Core,
   filter: { prefix: string; by?: string; due?: Kind },
@@ -110,18 +110,8 @@ export async function* listPages(
     const { data, problem } = await core.transport.post<ClosedPage>("closed/read", () => body, {
       signals: [signal],
     });
-    if (problem?.field === "by" || data?.closed.some((each) => !each.doubt)) {
-      throw new Unsuitable(
-        "reconcile needs format level 8, and a node runs an older version; upgrade all nodes",
-      );
-    }
-    if (
-      problem?.code === "bad_request" &&
-      (query.due || (query.limit && problem.field === "limit"))
-    ) {
-      // The node limits its pages to fewer keys, or it is too old for `due`, and lists the due keys as in doubt.
-      if (query.limit && problem.field === "limit") query.limit = undefined;
-      else [query.due, query.by, after] = [undefined, "in_doubt", undefined];
+    if (problem?.code === "bad_request" && problem.field === "limit" && query.limit) {
+      query.limit = undefined; // the node limits its pages to fewer keys
       continue;
     }
     if (problem)

@@ -178,7 +178,6 @@ export class Scheduler {
   ): Promise<number> {
     const { prefix } = handler.definition.key;
     const isReady = (closed: ClosedKey) =>
-      lookup.findKind(closed) === due &&
       !lookup.findReasonToWait(closed, this.settings.olderThanMs) &&
       this.#findHandler(closed) === handler;
     await this.#waitUntil(() => this.#pause.until);

@@ -75,6 +75,18 @@ def raw(node: str, **changed: Any) -> dict[str, Any]:
             "expired_total": 2,
             "forced_total": 0,
         },
+        "timing": {},
+        "backlog": {},
+        "doubts": {"in_doubt": 0, "overdue": 0, "pending": 0, "oldest_age_ms": 0},
+        "reconcilers": {},
+        "backups": {"age_ms": 0},
+        "limits": {"done_max": 100, "done_bytes_max": 1_000, "changeable": True},
+        "redis_databases": {"mode": "shared", "in_use": []},
+        "usage": [],
+        "history": {"bytes": 0, "bytes_max": 1 << 30, "needed_bytes": 0, "retention_ms": 30 * DAY_MS},
+        "config": {"outdated_limits": [], "reload_refused": False, "secondary_secret": False},
+        "incarnation": {"configured": 0, "of_tokens": 0},
+        "refused_directories": {},
     }  # fmt: skip
     for path, value in changed.items():
         inside = made
@@ -120,7 +132,7 @@ def test_healthy_cluster_passes_every_check() -> None:
     assert {each.severity for each in found} == {"ok"}
     assert {each.check for each in found} == {
         *("answers", "leader", "majority", "lag", "versions", "format level", "disk", "settings"),
-        *("clocks", "certificates"),
+        *("clocks", "certificates", "limits", "doubts", "backups", "reconcilers", "snapshots"),
     }
 
 
@@ -140,7 +152,6 @@ def test_healthy_cluster_passes_every_check() -> None:
         ({"storage__free_bytes": 1 << 30}, "disk space", "warning", "1.00 GiB"),
         ({"storage__used_bytes": 36 << 30, "storage__store_bytes": 5 << 30}, "disk space", "warning", "80 % full; the store"),
         ({"storage__free_bytes": 1 << 20}, "disk space", "bad", "0.00 GiB"),
-        ({"settings": {"limits": "bb", "timing": "100 ms"}}, "settings", "bad", "n1, n3: aa; n2: bb"),
         ({"settings": {"limits": "aa", "timing": "50 ms"}}, "settings", "warning", "timing differs"),
     ],
 )  # fmt: skip
@@ -236,7 +247,8 @@ def test_lost_data_directory_is_reported_without_blaming_network() -> None:
         for name in NAMES
     }
     emptied = {"leader": None, "term": 0, "ready": False, "lag_ms": None, "peers": peers["n3"]}
-    found = wrong(look(n1={"peers": peers["n1"]}, n2={"peers": peers["n2"]}, n3=emptied))
+    refusing = {"peers": peers["n1"], "refused_directories": {"n3": "another data directory"}}
+    found = wrong(look(n1=refusing, n2={"peers": peers["n2"]}, n3=emptied))
     assert [(each.check, each.nodes) for each in found] == [
         ("data directory", ("n3",)),
         ("majority", ("n3",)),
@@ -299,14 +311,10 @@ def test_node_polled_at_two_addresses_is_not_taken_for_a_clone(state: dict[str, 
     assert "members" not in {each.check for each in wrong(ClusterPoll((*reports, reports[2])))}
 
 
-@pytest.mark.parametrize("is_older_version", [False, True])
-def test_doctor_advises_an_offline_backup_when_only_one_node_still_has_its_data(
-    is_older_version: bool,
-) -> None:
+def test_doctor_advises_an_offline_backup_when_only_one_node_still_has_its_data() -> None:
     reports = {name: cut_off(name, *NAMES) | NOT_READY | {"term": 0} for name in NAMES}
     reports["n1"]["term"] = 3
-    if not is_older_version:
-        reports["n1"]["refused_directories"] = dict.fromkeys(NAMES[1:], "another data directory")
+    reports["n1"]["refused_directories"] = dict.fromkeys(NAMES[1:], "another data directory")
     found = wrong(look(**reports))
     assert [each.check for each in found] == [*["data directory"] * 2, "leader", "majority"]
     assert "holdfast backup --data-dir" in found[-1].advice
@@ -344,7 +352,7 @@ def test_restart_during_upgrade_is_not_blamed_on_network_or_config() -> None:
     settings. `doctor` must advise waiting for n3 and finishing the upgrade.
     """
     reports = {name: cut_off(name, "n3") for name in NAMES}
-    reports["n3"] |= NOT_READY | {"boot": 2, "version": "0.2.0", "settings__limits": "bb"}
+    reports["n3"] |= NOT_READY | {"boot": 2, "version": "0.2.0", "settings__timing": "50 ms"}
     found = {each.check: each for each in wrong(look(0.0), look(3.0, **reports))}
     assert found.pop("majority").advice.startswith("wait for n3")
     assert {name: each.severity for name, each in found.items()} == dict.fromkeys(
@@ -609,7 +617,8 @@ def test_doctor_and_status_watch_exit_2_when_the_endpoint_is_a_missing_sqlite_fi
     [
         (holdfast.Unreachable("refused"), "start the node", "unreachable"),
         (holdfast.NotAllowed("forbidden: no", code="forbidden", status=403), "credential", "forbidden"),
-        (holdfast.Refused("not_found: no such path", code="not_found"), "upgrade it", "not_found"),
+        (holdfast.Refused("not_found: no such path", code="not_found"), "leads to a node", "not_found"),
+        (holdfast.Unsuitable("not a valid NodeReportView"), "leads to a node", "unreachable"),
     ],
 )  # fmt: skip
 def test_doctor_advice_for_a_node_that_cannot_be_polled_matches_the_request_error(
@@ -631,25 +640,29 @@ def test_doctor_warns_of_a_nearly_full_limit_using_the_node_with_the_highest_app
 ):
     """`holdfast doctor` must warn when the number of stored results nears its limit, using the newest figures it has.
 
-    Here node n1 lags behind and node n3 runs a version that reports no limits, so the figures must come from node n2.
+    Here node n1 lags behind, so the figures must come from another node.
     """
-    limits = {"done_max": 100, "done_bytes_max": 1_000}
-    empty = {"done": 0, "attempts": 0, "done_bytes": 0}
-    locks = {"done": 70, "attempts": 10, "done_bytes": 799}
-    lagging = {"limits": limits, "locks": raw("n1")["locks"] | empty, "applied_index": 1}
-    (found,) = wrong(look(n1=lagging, n2={"limits": limits, "locks": raw("n1")["locks"] | locks}))
+    lagging = usage_and_config(("done_max", "replicated", 0, 100)) | {"applied_index": 1}
+    current = usage_and_config(("done_max", "replicated", 80, 100))
+    (found,) = wrong(look(n1=lagging, n2=current, n3=current))
     assert (found.check, found.severity) == ("done records", "warning")
     assert found.seen.startswith("done_max is 80 % used (80 of 100)")
     assert found.advice.endswith(
-        "upgrade every node and then raise the limit: holdfast limits set done_max=200"
+        "shorten retain, or raise the limit: holdfast limits set done_max=200"
     )
 
 
-def upgraded(*usage: tuple[str, str, int, int], **config: Any) -> dict[str, Any]:
-    """Return the fields that a node adds to its report from format level 7 on."""
+def test_different_limits_are_reported_before_the_log_has_replicated_any() -> None:
+    reports = {name: {"limits__changeable": False} for name in NAMES}
+    (found,) = wrong(look(**reports | {"n2": reports["n2"] | {"settings__limits": "bb"}}))
+    assert (found.check, found.severity) == ("settings", "bad")
+    assert "n1, n3: aa; n2: bb" in found.seen
+
+
+def usage_and_config(*usage: tuple[str, str, int, int], **config: Any) -> dict[str, Any]:
+    """Return the `usage` and `config` fields of a report."""
     names = ("limit", "kind", "used", "maximum")
     return {
-        "limits": {"done_max": 100, "done_bytes_max": 1_000, "changeable": True},
         "usage": [dict(zip(names, each, strict=True)) for each in usage],
         "config": {"outdated_limits": [], "reload_refused": False, "secondary_secret": False}
         | config,
@@ -670,7 +683,7 @@ def upgraded(*usage: tuple[str, str, int, int], **config: Any) -> dict[str, Any]
 def test_doctor_warns_and_suggests_a_fix_when_a_resource_limit_is_80_percent_used(
     usage: tuple[str, str, int, int], expected: tuple[str, tuple[str, ...], str] | None
 ) -> None:
-    found = wrong(look(n2=upgraded(usage)))
+    found = wrong(look(n2=usage_and_config(usage) | {"applied_index": 10}))
     if expected is None:
         assert found == []
     else:
@@ -695,8 +708,10 @@ def test_doctor_warns_only_if_history_will_hit_its_size_limit_before_its_retenti
 
 
 def test_doctor_warns_of_outdated_config_files_and_of_refused_config_reloads() -> None:
-    outdated = upgraded(outdated_limits=["done_max", "quotas"])
-    differs, refused = wrong(look(n1=outdated, n2=upgraded(reload_refused=True), n3=outdated))
+    outdated = usage_and_config(outdated_limits=["done_max", "quotas"])
+    differs, refused = wrong(
+        look(n1=outdated, n2=usage_and_config(reload_refused=True), n3=outdated)
+    )
     assert (differs.check, differs.severity, differs.nodes) == ("cluster.yml", "warning", ("n1", "n3"))  # fmt: skip
     assert differs.seen.endswith("in done_max, quotas")
     assert "holdfast limits apply" in differs.advice
@@ -704,7 +719,7 @@ def test_doctor_warns_of_outdated_config_files_and_of_refused_config_reloads() -
 
 
 def test_doctor_reports_no_settings_mismatch_during_secret_rotation_or_rolling_upgrade() -> None:
-    rotating = upgraded(secondary_secret=True)
+    rotating = usage_and_config(secondary_secret=True)
     rotating["settings"] = {"limits": "bb", "format_level_max": "7", "added_later": "1"}
     poll = look(n1=rotating, n2={"settings__format_level_max": "6"})
     assert wrong(poll) == []
@@ -713,12 +728,11 @@ def test_doctor_reports_no_settings_mismatch_during_secret_rotation_or_rolling_u
 
 
 def redis_report(keys=0, mode="shared", in_use=(), configured="-"):
-    limits = {"done_max": 1, "done_bytes_max": 1, "redis_keys_max": 100, "redis_bytes_max": 100}
     locks = {"done": 0, "attempts": 0, "done_bytes": 0, "redis_keys": keys, "redis_bytes": 0}
     databases = {"mode": mode, "in_use": list(in_use)}
     settings = {"redis_databases": configured}
     return {
-        "limits": limits,
+        **usage_and_config(("redis_keys_max", "replicated", keys, 100)),
         "locks": raw("n1")["locks"] | locks,
         "redis_databases": databases,
         "settings": settings,

@@ -1,4 +1,4 @@
-"""Tests of how `doctor` and `status` report keys in doubt with older nodes, slow listings and non-cluster stores."""
+"""Tests of how `doctor` and `status` report keys in doubt with slow listings and non-cluster stores."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from holdfast.results.reports import parse_node_report
 from .test_doctor import raw
 
 
-def poll_of_older_node(leader="n1"):
-    body = raw("n1", leader=leader, peers=[], locks__in_doubt=2)
+def poll_with_two_doubts(leader="n1"):
+    body = raw("n1", leader=leader, peers=[], doubts__in_doubt=2)
     return ClusterPoll((parse_node_report(body, 0.0, 0.0),))
 
 
@@ -38,14 +38,10 @@ def client_that_lists_one_key(then):
 
 
 async def test_listing_that_is_too_slow_names_the_keys_found_so_far(monkeypatch):
-    """`holdfast doctor` lists keys whose work has an unknown outcome, and must show a partial list if time runs out.
-
-    The node here runs an older version that does not report for how long an outcome has been unknown, so `doctor`
-    computes that from the time at which the key's lock ended.
-    """
+    """`holdfast doctor` lists keys whose work has an unknown outcome, and must show a partial list if time runs out."""
     monkeypatch.setattr(doubts, "LISTING_SECONDS_MAX", 0.01)
     client = client_that_lists_one_key(asyncio.Event().wait)
-    found = doubts.build_finding(await doubts.read_cluster_doubts(client, poll_of_older_node()))
+    found = doubts.build_finding(await doubts.read_cluster_doubts(client, poll_with_two_doubts()))
     assert (found.severity, found.seen) == (
         "warning",
         "2 keys are in doubt, the oldest for 3 h: pay/1 (3 h) and 1 more; 1 of them could be listed",
@@ -59,7 +55,7 @@ async def test_doubts_are_counted_although_they_cannot_be_listed(leader, note):
         raise holdfast.Unreachable("connection lost")
 
     found = await doubts.read_cluster_doubts(
-        client_that_lists_one_key(fail), poll_of_older_node(leader)
+        client_that_lists_one_key(fail), poll_with_two_doubts(leader)
     )
     assert found.in_doubt == 2
     assert note in found.note

@@ -31,7 +31,7 @@ def poll_with(ours, node, other):
         pytest.param(OURS, THEIRS | OUTSIDE, id="no leader there"),
         pytest.param(OURS | NO_ID, THEIRS, id="one never had a session"),
         pytest.param(OURS | NO_ID, THEIRS | NO_ID, id="neither had a session"),
-        pytest.param({}, {"cluster": "other"}, id="older nodes with another name"),
+        pytest.param({}, {"cluster": "other"}, id="another name"),
     ],
 )
 def test_nodes_of_different_clusters_are_the_only_finding(ours, node, other):
@@ -49,7 +49,6 @@ def test_nodes_of_different_clusters_are_the_only_finding(ours, node, other):
         pytest.param(OURS | NO_ID, id="has not applied the first session"),
         pytest.param(NO_ID | {"directories": ["1", "4"]}, id="knows only the leader"),
         pytest.param(OURS | {"directories": ["9"]}, id="same id"),
-        pytest.param({}, id="older node"),
     ],
 )
 def test_node_without_evidence_of_another_cluster_is_not_reported(other):

@@ -5,16 +5,12 @@ from __future__ import annotations
 from holdfast.health.cluster_poll import ClusterPoll
 from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE
 
-from .test_doctor import cut_off, look, report, wrong
+from .test_doctor import cut_off, report, wrong
 
 
 def find_majority(*reports):
     (found,) = (each for each in wrong(ClusterPoll(reports)) if each.check == "majority")
     return found
-
-
-def test_older_node_that_counts_its_leader_again_has_seen_no_election():
-    assert wrong(look(0.0), look(3.0, n2={"leader_changes": 2})) == []
 
 
 def test_silent_peer_is_called_unreachable_and_the_advice_names_the_firewall():

@@ -30,11 +30,8 @@ def test_doctor_reports_no_slow_disk_when_all_nodes_are_healthy() -> None:
     assert explain_slow_disks([], look(**dict.fromkeys(NAMES, timing()))) == []
 
 
-@pytest.mark.parametrize("leader", [timing(slow_sync_ms=60), {"syncs__median_us": 60_000}])
-def test_doctor_warns_of_a_slow_leader_disk_from_both_old_and_new_report_formats(
-    leader: dict[str, Any],
-) -> None:
-    (finding,) = find_problems(n1=leader | {"syncs__p99_us": 70_000})
+def test_doctor_warns_of_a_slow_leader_disk() -> None:
+    (finding,) = find_problems(n1=timing(slow_sync_ms=60) | {"syncs__p99_us": 70_000})
     assert (finding.nodes, finding.severity) == (("n1",), "warning")
     assert "leader's disk is slow: fsync takes 60 ms" in finding.seen
     assert "holdfast step-down" in finding.advice

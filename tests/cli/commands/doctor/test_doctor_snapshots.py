@@ -20,9 +20,9 @@ def report(failure=None, *throttle):
     }
 
 
-def test_doctor_says_that_snapshots_keep_up_only_of_nodes_that_report_them():
-    assert check_snapshots(look()) == []
-    (finding,) = check_snapshots(look(n2=report()))
+def test_doctor_says_that_snapshots_keep_up_only_of_nodes_that_respond():
+    assert check_snapshots(look(without=("n1", "n2", "n3"))) == []
+    (finding,) = check_snapshots(look(without=("n1", "n3"), n2=report()))
     assert (finding.severity, finding.nodes) == ("ok", ("n2",))
 
 

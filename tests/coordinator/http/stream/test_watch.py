@@ -7,7 +7,6 @@ import gc
 import socket
 from typing import Any
 
-import msgspec
 import pytest
 
 import holdfast
@@ -19,7 +18,6 @@ from holdfast.protocol import stream_wire as numbers
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
-from holdfast_coordinator.http.stream import frames
 from kit.waiting import until
 
 WORKER = "a-session-that-works"
@@ -224,29 +222,6 @@ async def test_watches_beyond_connection_limit_fall_back_to_sse(caller, node):
         await until(is_over)
         async with hf.watch() as again:  # in the place of one that is over
             assert isinstance(again._feed, StreamFeed)
-
-
-async def test_watch_on_older_node_falls_back_to_sse(caller, node, monkeypatch):
-    """A client must watch lock events through server-sent events if its node is too old to send WebSocket heartbeats.
-
-    Heartbeats carry the number of the latest event, which an idle client needs in order to resume on another node.
-    """
-    hello = frames.build_greeting
-
-    def older(*of: Any) -> list[Any]:
-        kind, call, told = msgspec.to_builtins(hello(*of))
-        del told["heartbeat_ms"]
-        return [kind, call, told]
-
-    monkeypatch.setattr(frames, "build_greeting", older)
-    async with holdfast.connect(caller.url) as hf:
-        async with hf.watch() as watch, hf.lock("k"):
-            assert await take(watch, 1) == [1]
-
-        async def is_over() -> bool:
-            return await sample(caller, EVENT_REQUESTS) == 1
-
-        await until(is_over)
 
 
 async def test_handshake_that_a_frozen_node_ignores_shortens_the_try_over_http(monkeypatch):

@@ -113,7 +113,7 @@ async function sendIfUnchanged(closed, body, onSend) {
   const change = await findChange();
   if (change) return change;
   onSend?.();
-  const { resolved } = await sendConditional({ key: closed.key, token: closed.token, ...body }, listConditions(closed));
+  const { resolved } = await callApi("locks/resolve", { key: closed.key, token: closed.token, ...body, ...buildCondition(closed) });
   if (!resolved) return (await findChange()) || { kind: "changed", why: "it was resolved or acquired just now" };
   if (body.result === undefined || !willBook(closed)) return { kind: "resolved" };
   const after = await read().catch((problem) => {
@@ -122,25 +122,10 @@ async function sendIfUnchanged(closed, body, onSend) {
   return hasDecision(after.closed, body.result) ? { kind: "resolved", awaitsBooking: true } : { kind: "finished", why: NOT_AWAITING };
 }
 
-// The conditions that describe `closed`, the strongest first. `pending` needs format level 12, and `recorded` level 11.
-function listConditions(closed) {
+// The fields with which the store refuses the resolution if `closed` has changed since it was read.
+function buildCondition(closed) {
   const recorded = closed.result ?? closed.doubt?.note ?? "";
-  if (recorded !== "") return [{ recorded }];
-  const pending = PENDING_BY_STATE[getState(closed)] ?? "no";
-  return [{ recorded, pending }, { recorded }];
-}
-
-// Send the first condition that the cluster supports. Without any, it compares only the token, and misses a change after the read.
-async function sendConditional(request, conditions) {
-  for (const condition of conditions) {
-    try {
-      return await callApi("locks/resolve", { ...request, ...condition });
-    } catch (problem) {
-      const isUnsupported = problem instanceof ApiError && (problem.problem.field in condition || problem.message.includes("format level"));
-      if (!isUnsupported) throw problem;
-    }
-  }
-  return callApi("locks/resolve", request);
+  return recorded === "" ? { recorded, pending: PENDING_BY_STATE[getState(closed)] ?? "no" } : { recorded };
 }
 
 const hasDecision = (closed, result) => closed?.payment?.state === "decided" && parseJson(closed.doubt.note).$holdfast[1] === result;

@@ -25,7 +25,7 @@ export function view({ page }) {
     h1({ class: "unseen" }, "Cluster"),
     titledSection("What to do", advice(findings, report)),
     titledSection("Nodes", nodes(cluster, report), canTransfer(cluster) ? button({ type: "button", onClick: () => page.open(stepDown(cluster)) }, "Transfer the leadership…") : null),
-    report.reconcilers ? titledSection("Reconcilers", reconcilers(report.reconcilers.heartbeats)) : null, // an older node reports none
+    titledSection("Reconcilers", reconcilers(report.reconcilers.heartbeats)),
     titledSection(
       "Load",
       dl(
