@@ -57,7 +57,7 @@ def build_release(hold: ClientHold) -> bodies.ReleaseBody | bodies.CompleteBody:
     is_reported = hold.outcome == "unclean" or (hold.is_attempt and hold.outcome != "unused")
     name = hold.error_name or getattr(hold.error_type, "__name__", None)
     if is_reported and name:
-        error = wire.to_error_label(name)
+        error = wire.to_error_label(name).strip() or None  # the store refuses a blank name
     return bodies.ReleaseBody(hold.token, hold.session.id, hold.outcome, error)
 
 

@@ -158,3 +158,17 @@ async def test_closing_a_client_does_not_erase_an_earlier_holders_crash_and_save
         assert (await first.read_lock("k")).checkpoint.value == "charged"
         with pytest.raises(holdfast.InDoubt):
             await cluster.connect().lock("k", require_clean=True).acquire()
+
+
+def test_error_whose_class_has_a_blank_name_still_releases_the_lock(hf):
+    """The store refuses a release that names a blank error, and repeating that release would keep the lock held."""
+    blank = type(" ", (Exception,), {})
+
+    @hf.once("k/{order}")
+    def work(order: int) -> None:
+        raise blank
+
+    with pytest.raises(blank):
+        work(1)
+    lock = hf.read_lock("k/1")
+    assert (list(lock.holders), lock.closed.by) == ([], "in_doubt")
