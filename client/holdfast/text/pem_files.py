@@ -44,6 +44,10 @@ def read_pem_blocks(path: Path, *, whole: bool = False) -> str:
     found = [match[0] for match in _BLOCK.finditer(data)]
     if not found:
         raise PemError(path, _describe_missing_blocks(data))
+    if not all(b"\n" in block for block in found):
+        raise PemError(
+            path, "has a PEM block without line feeds; save it with LF or CRLF line ends"
+        )
     if whole and b"-----BEGIN " in data.rpartition(found[-1])[2]:
         raise PemError(path, "is cut off: its last block has no end")
     try:

@@ -127,6 +127,12 @@ def test_reference_that_was_saved_as_text_gets_no_warning(typed):
     assert (found.warnings, len(found.decisions)) == ([], 1)
 
 
+def test_decomposed_key_is_also_tried_composed_and_its_result_stays_as_typed():
+    (decision,) = read_row(key="cafe\u0301", result='"Zoe\u0308"').decisions
+    assert (decision.key, *decision.other_spellings) == ("cafe\u0301", "caf\u00e9")
+    assert decision.result == '"Zoe\u0308"'
+
+
 def test_duplicate_rows_with_different_decisions_conflict():
     (problem,) = read(save([*ROWS, ["007", "t8", "", "Reopen", "", ""]])).problems
     assert problem.startswith("row 6: '007' is also in row 3")

@@ -201,6 +201,7 @@ FAULTY = {
     "records were removed or added (5 so far, not 6)": b"".join(LINES[:2] + LINES[3:]),
     "line 2: the record is invalid (the key is not below": EXPORT.replace(b'x":""', b'x":"a"'),
     "is not UTF-8 text (line 5 has the byte 0xE4)": EXPORT.replace(b"/paid", b"/p\xe4id"),
+    "line 8: it is cut off or damaged (JSON is malformed: trailing comma": EXPORT[:-2] + b",}",
     "line 9: text follows the end line": EXPORT * 2,
     "is not the header of an export": b"".join(LINES[1:]),
     "line 1: the header is invalid": EXPORT.replace(b'"prefix":"",', b""),

@@ -86,6 +86,16 @@ def test_node_that_listens_on_all_interfaces_is_asked_at_its_raft_host():
     assert ask_cluster.find_url("https://a.example:1", "b.example:2") == "https://a.example:1"
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_token_that_is_not_utf8_is_refused_with_the_name_of_its_file(tmp_path, encoding):
+    node = "{name: n1, http: '127.0.0.1:1', raft: '127.0.0.1:2'}"
+    (tmp_path / "cluster.yml").write_text(f"cluster: test\ndata_dir: data\nnodes: [{node}]")
+    (tmp_path / "cluster.secret").write_text(secrets.token_hex(32))
+    (tmp_path / "backup.token").write_text("token", encoding=encoding)
+    with pytest.raises(SystemExit, match=r"backup\.token is not UTF-8 text; save it as UTF-8"):
+        ask_cluster.Cluster("n1", tmp_path, tmp_path)
+
+
 @pytest.mark.parametrize("answers_at", ["listening", "announced"])
 def test_own_node_is_asked_where_it_listens_and_else_where_it_is_announced(
     tmp_path, monkeypatch, answers_at

@@ -169,6 +169,12 @@ BROKEN: list[tuple[str, Break, str, list[str]]] = [
         "ca",
         ["is not UTF-8 text", "save it as UTF-8"],
     ),
+    (
+        "carriage returns",
+        lambda _, f: f.ca.write_bytes(f.ca.read_bytes().replace(b"\n", b"\r")),
+        "ca",
+        ["without line feeds", "LF or CRLF"],
+    ),
     ("cut off", lambda _, f: f.ca.write_bytes(f.ca.read_bytes()[:-30]), "ca", ["is cut off"]),
     ("another key", another_key, "key", ["is not the key of", "n1.pem"]),
     (

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
+import subprocess
 import sys
 from pathlib import Path
 
@@ -104,6 +105,18 @@ async def test_hook_without_a_valid_token_still_sees_a_node_that_is_down(new_clu
         for token in ("", "revoked"):
             assert "not ready: n2, n3." in await run_hook(pods, HOLDFAST_BEARER=token)
         assert await run_hook(pods, NODES_BEFORE="1") is None
+
+
+def test_hook_refuses_a_token_that_is_not_utf8(tmp_path):
+    (token := tmp_path / "token").write_text("token", encoding="utf-16-le")
+    hook = Path(__file__).parents[3] / "deploy/helm/holdfast/hooks/check_nodes.py"
+    (port,) = find_free_ports(1)
+    environ = {"HOLDFAST_ENDPOINTS": f"http://127.0.0.1:{port}", "HOLDFAST_BEARER_FILE": str(token)}
+    ended = subprocess.run(
+        [sys.executable, hook, "n1"], env=environ, capture_output=True, text=True, check=False
+    )
+    assert ended.returncode == 1
+    assert ended.stderr == f"the token in {token} is not UTF-8 text; save it as UTF-8\n"
 
 
 async def test_hook_accepts_a_larger_cluster_whose_new_pods_do_not_exist_yet(new_cluster):

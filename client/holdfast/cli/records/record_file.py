@@ -230,7 +230,8 @@ class ExportReader:
         try:
             check: _Check = _decode_check(line)
         except (msgspec.DecodeError, RecursionError) as error:
-            fault = error if "line" in _decode_object(line) else record_error
+            fields = _decode_object(line)
+            fault = record_error if fields and "line" not in fields else error
             raise self._build_error(
                 f"it is cut off or damaged ({fault}): {_quote_start(line)}; {_EXPORT_AGAIN}"
             ) from None

@@ -82,7 +82,7 @@ class Cluster:
         # While a token or an authority is being replaced, some nodes know only the installed one.
         folders = (installed_files, new_files)
         tokens = (folder / "backup.token" for folder in folders)
-        self._tokens = {file.read_text().strip() for file in tokens if file.exists()}
+        self._tokens = {_read_token(file) for file in tokens if file.exists()}
         settings = _read_settings(new_files / "backup.env")
         self._tls = _create_tls_context(settings)
         authorities = [folder / "tls/ca.pem" for folder in folders]
@@ -184,8 +184,16 @@ def find_url(http_url: str, raft_address: str) -> str:
     return f"{url.scheme}://{raft_address.rpartition(':')[0]}:{url.port}"
 
 
+def _read_token(file: Path) -> str:
+    """Return the token in `file`, or exit if it is not UTF-8. A zero byte means UTF-16."""
+    text = file.read_text("utf-8-sig", errors="replace")
+    if "\0" in text or "\ufffd" in text:
+        sys.exit(f"the token in {file} is not UTF-8 text; save it as UTF-8")
+    return text.strip()
+
+
 def _read_settings(file: Path) -> dict[str, str]:
-    lines = re.findall(r"(?m)^ *(\w+)=(.*)$", file.read_text(errors="surrogateescape"))
+    lines = re.findall(r"(?m)^ *(\w+)=(.*)$", file.read_text("utf-8-sig", "surrogateescape"))
     return {name: value.strip(" '\"") for name, value in lines}
 
 
