@@ -356,7 +356,7 @@ def test_too_many_nodes_are_refused(write):
         ("a: 2026-99-99", "is not valid YAML"),
         ("? [a]\n: b", "is not valid YAML|Expected|no such"),
         (b"cluster: \xff\xfe", "is not UTF-8"),
-        (b"cluster: \x00", "is not valid YAML"),
+        (b"cluster: \x00", "is not UTF-8"),
         (b"#" * (1024 * 1024 + 1), "is larger than"),
         ("[" * 5000, "is not valid YAML|nested"),
     ],

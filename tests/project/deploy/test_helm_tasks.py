@@ -112,7 +112,7 @@ def test_hook_refuses_a_token_that_is_not_utf8(tmp_path):
     hook = Path(__file__).parents[3] / "deploy/helm/holdfast/hooks/check_nodes.py"
     (port,) = find_free_ports(1)
     environ = {"HOLDFAST_ENDPOINTS": f"http://127.0.0.1:{port}", "HOLDFAST_BEARER_FILE": str(token)}
-    ended = subprocess.run(
+    ended = subprocess.run(  # noqa: S603 - our own program
         [sys.executable, hook, "n1"], env=environ, capture_output=True, text=True, check=False
     )
     assert ended.returncode == 1
