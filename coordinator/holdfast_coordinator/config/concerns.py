@@ -7,6 +7,7 @@ from starting with a placeholder as its secret or token, and `reloading` keeps a
 from __future__ import annotations
 
 import re
+import unicodedata
 from typing import TYPE_CHECKING, Final
 
 from holdfast.text.placeholders import has_variable, is_placeholder
@@ -99,6 +100,9 @@ def _find_pattern(where: str, text: str) -> Iterator[Concern]:
     wildcard = _WILDCARD.search(text)
     if has_variable(text):
         remedy = "variables and templates are not expanded, so write the value itself"
+    elif not where.endswith("owner") and not unicodedata.is_normalized("NFC", text):
+        composed = unicodedata.normalize("NFC", text)
+        remedy = f"keys are in Unicode's composed form (NFC), so write {composed!r}"
     elif wildcard is None:
         return
     elif where.endswith("owner"):

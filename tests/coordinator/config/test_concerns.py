@@ -170,6 +170,7 @@ def test_config_check_refuses_a_placeholder_unless_the_cluster_exists_or_is_rest
         (access("tenants/<name>/"), "are not expanded"),
         (access("payments/.+"), "write 'payments/'"),
         ("quotas: [{prefix: 'reports/%', holds: 1}]", "write 'reports/'"),
+        ('quotas: [{prefix: "Zoe\\u0308/", holds: 1}]', "composed form (NFC), so write 'Zo\xeb/'"),
         ("quotas: [{owner: batch-*, sessions: 1}]", "the owner's whole name"),
     ],
 )  # fmt: skip
