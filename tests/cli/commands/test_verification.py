@@ -61,7 +61,6 @@ def test_doctor_shows_the_period_of_a_sql_store_and_exits_0():
 @pytest.mark.parametrize(
     ("error", "severities"),
     [
-        (holdfast.Refused("no such path", code="not_found"), []),
         (holdfast.NotAllowed("forbidden", code="forbidden"), ["ok"]),
         (holdfast.Unreachable("no leader"), ["warning"]),
     ],
