@@ -124,6 +124,7 @@ class Site:
 @pytest.fixture
 def site(request, monkeypatch):
     monkeypatch.setattr(mysql_tables, "POLLS_BEFORE_REPAIR", 2)
+    monkeypatch.setattr(mysql_tables, "MIGRATION_PAUSE_SECONDS", 1.5)
     kind, folder = request.param
     return Site(request, kind, FIXTURES / folder)
 

@@ -54,8 +54,8 @@ POLLS_BEFORE_REPAIR: Final = 30
 """How often a client must find the same tables missing before it creates them."""
 MIGRATION_WAIT_SECONDS: Final = 1
 """How long a client waits to add a column, while all workers wait behind it. MySQL has no shorter timeout."""
-MIGRATION_PAUSE_SECONDS: Final = 1.5
-"""How long a client keeps its turn after such a wait was in vain. The workers also run during the polls of the next try."""
+MIGRATION_PAUSE_SECONDS: Final = 3.0
+"""How long the workers run undisturbed after such a wait was in vain."""
 
 token_rows: Final = sa.Table(
     "holdfast_tokens",
@@ -155,14 +155,13 @@ def _join_statements(*statements: str) -> str:
 
 def migrate_tables(connection: Connection, missing: Collection[str]) -> None:
     """Do what `Dialect.migrate_tables` describes. A table on which the account has no privilege seems to be missing too."""
+    _require_steady_state(connection, list_objects, list_objects(connection))
     if not connection.exec_driver_sql(f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)").scalar():
         raise overloaded_refusal(migration.BLOCKED)
     try:
-        found = list_objects(connection)
-        if steps := _list_migration_steps(migration.ADDITIONS - found):
-            _require_steady_state(connection, list_objects, found)
-            connection.exec_driver_sql(f"SET lock_wait_timeout = {MIGRATION_WAIT_SECONDS}")
-        for step in steps:
+        connection.exec_driver_sql(f"SET lock_wait_timeout = {MIGRATION_WAIT_SECONDS}")
+        # Another client may have been faster.
+        for step in _list_migration_steps(migration.ADDITIONS - list_objects(connection)):
             connection.exec_driver_sql(step)
     except DBAPIError as error:
         if get_sqlstate(error) in DDL_DENIED:
