@@ -29,7 +29,6 @@ from sqlalchemy.engine import make_url
 import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import acquires, endings, session_calls
-from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
 from holdfast.table.operations import Attempt, ForceRelease
@@ -55,7 +54,6 @@ def fill_store(url: str) -> None:
         address = address.set(drivername="mysql+pymysql")
     engine = create_engine(address)
     with engine.begin() as connection:
-        connection.info.update(get_dialect(connection).read_access(connection))
         session_calls.open_session(connection, HOLDER, FOR_EVER_MS, "keeper")
         session_calls.open_session(connection, OTHER, FOR_EVER_MS, None)
         for number in range(1, 6):
