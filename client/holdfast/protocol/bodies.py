@@ -42,7 +42,7 @@ class OpenSessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     owner: wire.Owner | None = None
     cluster_id: wire.ClusterId | None = None
     silence_ms: wire.Milliseconds | None = None
-    """With `cluster_id`, from format level 10 on: an upper bound of the time since that cluster last told you its id."""
+    """With `cluster_id`: an upper bound of the time since that cluster last told you its id."""
 
 
 class SessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -51,7 +51,7 @@ class SessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     session: wire.SessionId
 
 
-# Defaults are omitted, because older nodes reject the fields that they do not know.
+# Defaults are omitted, because a node of the previous release rejects the fields that it does not know.
 class OnceAttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
     """The part of an acquire request that starts an attempt at work which must run at most once, such as a charge."""
 
@@ -74,7 +74,7 @@ class OnceAttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, o
     This implies `recover`.
     """
     payment: bool | None = None
-    """The attempt of a payment, from format level 9 on. It takes a key that is in doubt or pending, as a lookup.
+    """The attempt of a payment. It takes a key that is in doubt or pending, as a lookup.
 
     It may leave a `note`, and its grant has `doubt_note` and `doubt_first_age_ms`. No other attempt takes a key that has a note.
     """
@@ -139,7 +139,7 @@ class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     * `failed`: the work is unfinished. The checkpoint stays, and the next grant has `previous.failed`.
     * `unclean`: as `failed`, and it triggers `on_unclean` and `require_clean`.
-    * `no_effect`: this attempt had no effect. An inherited doubt stays; below format level 8 it is deleted.
+    * `no_effect`: this attempt had no effect. An inherited doubt stays.
     * `unused`: the caller did nothing under the grant. Checkpoint, doubt and a failed or unclean `previous` stay as they were.
     """
     error: Annotated[wire.NotBlank, document(maxLength=wire.ERROR_BYTES_MAX)] | None = None
@@ -211,12 +211,12 @@ class ResolveClosedKeyBody(msgspec.Struct, forbid_unknown_fields=True, frozen=Tr
     recorded: Annotated[str, document(maxLength=wire.RECORDED_BYTES_MAX)] | None = None
     """The recorded outcome that the operator saw: the key's `result`, or else its `doubt.note`, or else an empty text.
 
-    If the key has another one, nothing changes. From format level 11 on.
+    If the key has another one, nothing changes.
     """
     pending: wire.PendingState | None = None
     """Whether the key was read as pending: `yes` if `doubt.check_after_ms` was positive, `overdue` if it was 0, or else `no`.
 
-    If that has changed, other than from `yes` to `overdue`, the key stays as it is. Only with `recorded`; from format level 12 on.
+    If that has changed, other than from `yes` to `overdue`, the key stays as it is. Only with `recorded`.
     """
 
 
