@@ -1,16 +1,16 @@
 """Write the fixtures in tests/fixtures/formats/level-N, which test that later versions can read this version's formats.
 
-    python tools/format_fixtures.py [--level N] [--out tests/fixtures/formats]
+    python tools/format_fixtures.py [--release VERSION] [--out tests/fixtures/formats]
 
-Run it once for a release that adds a format level, and commit the output. Never regenerate the files of an older level.
-(Level 1 was written by the last version that supported only that level.) The files are:
+Run it without `--release` after adding a format level. Run it with `--release` for every release, which writes only the last three
+files, into level-N/VERSION. Commit the output. The tool never overwrites a directory. For the long logs, see tools/frozen_logs.
 
     entries.json    log entries with every kind of operation, and the hash of the resulting state
     snapshot.bin    a snapshot of that state
     frames.json     the frames between two nodes: the handshake, each kind of message, and forwarded operations
     cluster.tar.gz  the data directories of three real nodes that ran, took snapshots and were stopped while locks were held
-    cluster.json    the locks held in that cluster; from level 7 on, `stored/` has records in the store and `journal/` newer ones
-    backup.gz       from level 7 on: a backup of that cluster, including its record store
+    cluster.json    the locks held in that cluster; `stored/` has records in the store and `journal/` newer ones
+    backup.gz       a backup of that cluster, including its record store
 
 The output is deterministic, except for the data directories and the backup.
 """
@@ -36,19 +36,7 @@ import redis.asyncio
 
 from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.table.formats.codec import decode_entry, encode_operation
-from holdfast.table.formats.levels import (
-    ATTEMPTS_LEVEL,
-    DOUBT_DETAILS_LEVEL,
-    GRADUAL_CLEANUP_LEVEL,
-    HIGHEST_LEVEL,
-    MEMBERSHIP_CHANGES_LEVEL,
-    ORDERED_CLEANUP_LEVEL,
-    PAYMENTS_LEVEL,
-    REDIS_KEYS_LEVEL,
-    STORED_RECORDS_LEVEL,
-    STRAY_CLIENTS_LEVEL,
-    TAKEOVER_AT_LIMIT_LEVEL,
-)
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.limits.limit_rules import build_set_limits
 from holdfast.table.machine import Machine
@@ -407,63 +395,37 @@ def limit_operations(revision: int) -> list[Operation]:
     ]
 
 
-def entries(level: int) -> list[bytes]:
-    """Return log entries with a few operations each, followed by entries in which time passes and sessions expire."""
-    made, sequence, kinds = [], 0, operations()
+def entries() -> list[bytes]:
+    """Return log entries with every kind of operation, and entries in which time passes and sessions expire."""
+    made: list[bytes] = []
+
+    def append(batch: list[Operation], elapsed_ms: int = 25, wall_ms: int = 0) -> Machine:
+        numbered = enumerate(batch, machine_after(made).last_sequence("n1", 1) + 1)
+        addressed = tuple((Origin("n1", 1, number), each) for number, each in numbered)
+        made.append(encode_entry(Entry(7, elapsed_ms, addressed, wall_ms, HIGHEST_LEVEL)))
+        return machine_after(made)
+
+    kinds = operations()
     for begin in range(0, len(kinds), 4):
-        addressed = []
-        for operation in kinds[begin : begin + 4]:
-            sequence += 1
-            addressed.append((Origin("n1", 1, sequence), operation))
-        made.append(encode_entry(_entry(level, 7, 25, tuple(addressed), 1_700_000_000_000 + begin)))
-    if level >= PAYMENTS_LEVEL:
-        further = enumerate(payment_operations(machine_after(made).last_token), sequence + 1)
-        numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
-        sequence += len(numbered)
-        made.append(encode_entry(_entry(level, 7, 25, numbered, 1_700_000_000_100)))
-    if level >= TAKEOVER_AT_LIMIT_LEVEL:
-        further = enumerate(takeover_operations(machine_after(made).last_token), sequence + 1)
-        numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
-        sequence += len(numbered)
-        made.append(encode_entry(_entry(level, 7, 25, numbered, 1_700_000_000_200)))
-    if level >= ATTEMPTS_LEVEL:
-        last_token, later = machine_after(made).last_token, []
-        if level >= DOUBT_DETAILS_LEVEL:
-            later = doubt_operations(last_token)
-            last_token += sum(type(each) is Acquire for each in later)
-        later += attempt_operations(last_token)
-        later += redis_operations() if level >= REDIS_KEYS_LEVEL else []
-        later += transfer_operations() if level >= DOUBT_DETAILS_LEVEL else []
-        later += (
-            limit_operations(machine_after(made).state.limits_revision)
-            if level >= STORED_RECORDS_LEVEL
-            else []
-        )
-        further = enumerate(later, sequence + 1)
-        numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
-        made.append(encode_entry(_entry(level, 7, 25, numbered)))
-    made += [encode_entry(_entry(level, 7, 500)) for _ in range(6)]
-
-    def append(last: list[Operation]) -> None:
-        further = enumerate(last, machine_after(made).last_sequence("n1", 1) + 1)
-        numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
-        made.append(encode_entry(_entry(level, 7, 25, numbered)))
-
-    if level >= STRAY_CLIENTS_LEVEL:
-        append(stray_operations())
-    if level >= GRADUAL_CLEANUP_LEVEL:
-        append(conditional_resolve_operations(machine_after(made).last_token))
-        append(cleanup_operations())
-    if level >= ORDERED_CLEANUP_LEVEL:
-        append([build_set_limits(Limits(), machine_after(made).state.limits_revision)])
-        append(stored_result_operations(machine_after(made).last_token))
-        append(pending_condition_operations(machine_after(made).last_token))
-        append(shared_end_operations(machine_after(made).last_token))
+        machine = append(kinds[begin : begin + 4], wall_ms=1_700_000_000_000 + begin)
+    machine = append(payment_operations(machine.last_token), wall_ms=1_700_000_000_100)
+    machine = append(takeover_operations(machine.last_token), wall_ms=1_700_000_000_200)
+    doubts = doubt_operations(machine.last_token)
+    attempts = attempt_operations(
+        machine.last_token + sum(type(each) is Acquire for each in doubts)
+    )
+    limits = limit_operations(machine.limits_revision)
+    append([*doubts, *attempts, *redis_operations(), *transfer_operations(), *limits])
+    for _ in range(6):
+        append([], elapsed_ms=500)
+    machine = append(stray_operations())
+    append(conditional_resolve_operations(machine.last_token))
+    machine = append(cleanup_operations())
+    machine = append([build_set_limits(Limits(), machine.limits_revision)])
+    machine = append(stored_result_operations(machine.last_token))
+    machine = append(pending_condition_operations(machine.last_token))
+    append(shared_end_operations(machine.last_token))
     return made
-
-
-def _entry(level: int, term: int, elapsed_ms: int, addressed: Any = (), wall_ms: int = 0) -> Entry:
-    return Entry(term, elapsed_ms, addressed, wall_ms, level=level)
 
 
 def machine_after(made: list[bytes]) -> Machine:
@@ -473,8 +435,8 @@ def machine_after(made: list[bytes]) -> Machine:
     return machine
 
 
-def peer_frames(level: int) -> dict[str, str]:
-    """Return the handshake frames of a connection from n1 to n2, and a frame for every kind of message of this level."""
+def peer_frames() -> dict[str, str]:
+    """Return the handshake frames of a connection from n1 to n2, and a frame for every kind of message."""
     dialer = frames.encode_hello(
         CLUSTER, "n1", "n2", b"\1" * 32, HandshakeIdentity(b"d" * 16, b"l" * 16)
     )
@@ -503,15 +465,14 @@ def peer_frames(level: int) -> dict[str, str]:
         messages.SnapshotChunk(5, 79, 100, 0, b"piece"),
         messages.SnapshotResponse(5, 79, 100, 5, False),
     ]
-    if level >= MEMBERSHIP_CHANGES_LEVEL:
-        member = Member(
-            "n4", ("10.0.0.4", 7701), "http://10.0.0.4:7601", directory="0f" * 16, admit_index=12
-        )
-        said += [
-            messages.MembershipNotice(Configuration(21, (Member("n1"), member), epoch=1)),
-            messages.MemberChangeRequest(3, True, member),
-            messages.MemberChangeResponse(3, "conflict", "another change is under way"),
-        ]
+    member = Member(
+        "n4", ("10.0.0.4", 7701), "http://10.0.0.4:7601", directory="0f" * 16, admit_index=12
+    )
+    said += [
+        messages.MembershipNotice(Configuration(21, (Member("n1"), member), epoch=1)),
+        messages.MemberChangeRequest(3, True, member),
+        messages.MemberChangeResponse(3, "conflict", "another change is under way"),
+    ]
     packed = [msgpack.packb(messages.encode(each)) for each in said]
     verdict = msgpack.packb([frames.KIND_VERDICT, "accepted", 0])
     made = {
@@ -529,13 +490,10 @@ def peer_frames(level: int) -> dict[str, str]:
     return {name: data.hex() for name, data in made.items()}
 
 
-async def data_directories(directory: Path, level: int) -> dict[str, Any]:
+async def data_directories(directory: Path) -> dict[str, Any]:
     """Run three nodes, acquire locks, stop the nodes, and return a description of the held locks."""
-    settings = f"{SETTINGS}\nformat_level_max: {level}"
     async with (
-        LocalCluster(
-            directory, name=CLUSTER, settings=settings, redis=level >= REDIS_KEYS_LEVEL
-        ) as cluster,
+        LocalCluster(directory, name=CLUSTER, settings=SETTINGS, redis=True) as cluster,
         aiohttp.ClientSession() as http,
     ):
 
@@ -552,12 +510,9 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
                 await asyncio.sleep(1)
             raise RuntimeError(f"{path}: {answer}")
 
-        if level >= MEMBERSHIP_CHANGES_LEVEL:
-            await _leave_and_join(cluster, "n3")
+        await _leave_and_join(cluster, "n3")
         session = (await post("sessions", {"ttl_ms": DAY_MS, "owner": "keeper"}))["session"]
-        has_store = level >= STORED_RECORDS_LEVEL
-        if has_store:
-            await _leave_records(post, session, "stored")
+        await _leave_records(post, session, "stored")
         held: dict[str, int] = {}
         for number in range(3 * HELD):
             key = f"kept/{number}"
@@ -569,30 +524,25 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
                 await post("locks/release", {"session": session, "token": grant["token"]}, node)
         note = {"session": session, "token": held["kept/0"], "value": "psp_called"}
         await post("locks/checkpoint", note)
-        if level >= ATTEMPTS_LEVEL:
-            attempt = {"session": session, "attempt": {"digest": "digest"}}
-            done = {"result": "1", "retain_ms": DAY_MS}
-            for call, fields in (("complete", done), ("release", {"outcome": "failed"})):
-                grant = await post("locks/acquire", {"key": f"once/{call}", **attempt})
-                await post(f"locks/{call}", {"session": session, "token": grant["token"], **fields})
-        if level >= DOUBT_DETAILS_LEVEL:
-            await _leave_pending_key(post, session)
-            await _leave_periods(post, session)
-        if level >= PAYMENTS_LEVEL:
-            await _leave_payments(post, session)
-        if level >= REDIS_KEYS_LEVEL:
-            async with redis.asyncio.from_url(f"redis://{cluster.redis['n1']}/2") as client:
-                await client.set("kept", b"\xff", nx=True)
-                held["redis-db/2/kept"] = await client.execute_command("FENCE", "kept")
+        attempt = {"session": session, "attempt": {"digest": "digest"}}
+        done = {"result": "1", "retain_ms": DAY_MS}
+        for call, fields in (("complete", done), ("release", {"outcome": "failed"})):
+            grant = await post("locks/acquire", {"key": f"once/{call}", **attempt})
+            await post(f"locks/{call}", {"session": session, "token": grant["token"], **fields})
+        await _leave_pending_key(post, session)
+        await _leave_periods(post, session)
+        await _leave_payments(post, session)
+        async with redis.asyncio.from_url(f"redis://{cluster.redis['n1']}/2") as client:
+            await client.set("kept", b"\xff", nx=True)
+            held["redis-db/2/kept"] = await client.execute_command("FENCE", "kept")
         async with asyncio.timeout(SNAPSHOT_WITHIN_SECONDS):
             while not all(_has_snapshot(cluster, name) for name in cluster.names):
                 await post("sessions/renew", {"session": session})
         told = {"session": session, "held": held, "checkpoint": {"kept/0": "psp_called"}}
-        if has_store:
-            async with http.post(f"{cluster.url('n1')}/v1/cluster/backup") as response:
-                response.raise_for_status()
-                (directory / "backup").write_bytes(await response.read())
-            await _leave_records(post, session, "journal")
+        async with http.post(f"{cluster.url('n1')}/v1/cluster/backup") as response:
+            response.raise_for_status()
+            (directory / "backup").write_bytes(await response.read())
+        await _leave_records(post, session, "journal")
         return told
 
 
@@ -695,20 +645,26 @@ def pack_directories(directory: Path) -> bytes:
     return out.getvalue()
 
 
-def write(level: int, out: Path) -> None:
-    directory = out / f"level-{level}"
-    directory.mkdir(parents=True)
-    made = entries(level)
+def write_level(directory: Path) -> None:
+    """Write all files of the highest format level into a new directory."""
+    write_cluster(directory)
+    made = entries()
     machine = machine_after(made)
     told = {"entries": [each.hex() for each in made], "state_hash": machine.state_hash().hex()}
     _write_json(directory / "entries.json", told)
     (directory / "snapshot.bin").write_bytes(machine.snapshot())
-    _write_json(directory / "frames.json", peer_frames(level))
+    _write_json(directory / "frames.json", peer_frames())
+
+
+def write_cluster(directory: Path) -> None:
+    """Write the data directories, the description and the backup of a stopped cluster into a new directory."""
+    if directory.exists():
+        raise SystemExit(f"{directory} exists, and fixtures are never made again; keep its files")
     with tempfile.TemporaryDirectory() as name:
-        held = asyncio.run(data_directories(Path(name), level))
+        held = asyncio.run(data_directories(Path(name)))
+        directory.mkdir(parents=True)
         (directory / "cluster.tar.gz").write_bytes(pack_directories(Path(name)))
-        if (backup := Path(name) / "backup").exists():
-            (directory / "backup.gz").write_bytes(gzip.compress(backup.read_bytes()))
+        (directory / "backup.gz").write_bytes(gzip.compress(Path(name, "backup").read_bytes()))
     _write_json(directory / "cluster.json", held)
 
 
@@ -718,10 +674,16 @@ def _write_json(path: Path, value: object) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--level", type=int, default=HIGHEST_LEVEL)
+    parser.add_argument(
+        "--release", metavar="VERSION", help="write only the cluster of this release"
+    )
     parser.add_argument("--out", type=Path, default=OUT)
     options = parser.parse_args()
-    write(options.level, options.out)
+    directory = options.out / f"level-{HIGHEST_LEVEL}"
+    if options.release is None:
+        write_level(directory)
+    else:
+        write_cluster(directory / options.release)
     return 0
 
 
