@@ -1,6 +1,7 @@
 """Names the release before this tree's version, and unpacks its source from git.
 
-The table of releases on the upgrading page is the only place that states it. `version_record.py` maintains that table.
+The table of releases on the upgrading page is the source for all tools and tests. `version_record.py` maintains that table, and the
+product's copy of the version number, `PREVIOUS_RELEASE`.
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ import holdfast
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 
 ROOT: Final = Path(__file__).parents[1]
+VERSION_FILE: Final = "client/holdfast/_version.py"
 CHANGELOG: Final = "CHANGELOG.md"
 UNRELEASED: Final = " (unreleased)"
 NO_COMMIT_YET: Final = "this release"
@@ -34,7 +35,7 @@ VERSION: Final = re.compile(r"(0|[1-9][0-9]*)(\.(0|[1-9][0-9]*)){2}")
 """Three numbers without a suffix, because pip, npm and Helm do not agree on the spelling of suffixes."""
 
 COPIES: Final = {
-    "client/holdfast/_version.py": ('__version__ = "{}"',),
+    VERSION_FILE: ('__version__ = "{}"',),
     "jepsen_like/pyproject.toml": ('\nversion = "{}"', '"holdfast-locks[server,ledger]=={}"'),
     "client/typescript/package.json": ('"holdfast-locks",\n  "version": "{}"',),
     "client/typescript/package-lock.json": (
@@ -137,16 +138,19 @@ class Versions:
         return report
 
     def _list_as_previous_release(self, edits: Edits, commit: str) -> None:
-        """Give the current version its commit in the table of releases, and make its level the one to pin before an upgrade."""
+        """Give the current version its commit in the table of releases, and update what follows from that row."""
         edits.replace(
             PAGE,
             _format_row(self.current, NO_COMMIT_YET, self.level),
             _format_row(self.current, f"`{commit}`", self.level),
         )
-        pin = "\nformat_level_max: {} "
+        previous = read_previous_release(self.root)
+        constant = 'PREVIOUS_RELEASE = "{}"'
         edits.replace(
-            PAGE, pin.format(read_previous_release(self.root).level), pin.format(self.level)
+            VERSION_FILE, constant.format(previous.version), constant.format(self.current)
         )
+        pin = "\nformat_level_max: {} "
+        edits.replace(PAGE, pin.format(previous.level), pin.format(self.level))
 
     def _is_released(self) -> bool:
         return f"## {self.current}\n" in (self.root / CHANGELOG).read_text()

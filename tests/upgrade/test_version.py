@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
 import shutil
 import subprocess
 from dataclasses import replace
@@ -14,9 +15,10 @@ import version_record
 import yaml
 from previous_release import PAGE, PREVIOUS, MissingRelease, Release, read_previous_release
 from public_surface import RECORD
-from version_record import COPIES, VersionError, Versions, read_present_surface
+from version_record import COPIES, VERSION_FILE, VersionError, Versions, read_present_surface
 
 import holdfast
+from holdfast._version import PREVIOUS_RELEASE
 from holdfast.table.formats import levels
 from holdfast.table.limits.definitions import (
     LIMITS_ADDED_LATER,
@@ -136,6 +138,8 @@ def test_open_raises_every_copy_and_names_the_previous_release_each_time(develop
         assert find_copies(versions) == {(name, version) for name in COPIES}
         assert read_previous_release(versions.root) == finished
         assert f"\nformat_level_max: {finished.level} " in (versions.root / PAGE).read_text()
+        constants = runpy.run_path(str(versions.root / VERSION_FILE))
+        assert constants["PREVIOUS_RELEASE"] == finished.version
         versions = Versions(versions.root, version, versions.level + 1)
 
 
@@ -235,6 +239,10 @@ def test_command_that_is_declared_but_not_installed_is_not_recorded_as_absent(tm
 def test_changelog_begins_with_the_current_version_and_the_previous_release() -> None:
     headings = re.findall(r"^## (\d\S*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert headings[:2] == [holdfast.__version__, PREVIOUS.version]
+
+
+def test_nodes_and_tools_name_the_same_previous_release() -> None:
+    assert PREVIOUS.version == PREVIOUS_RELEASE
 
 
 def test_chart_and_pages_name_the_current_version() -> None:

@@ -15,7 +15,7 @@ from machines.machine import Machine
 from machines.software import NEW, OLD
 
 OLD_ENVIRONMENT: Final = "/opt/workers"
-"""The workers' virtual environment, which keeps the older release, because workers are upgraded last."""
+"""The workers' virtual environment, which keeps the previous release, because workers are upgraded last."""
 _FOLDER: Final = "/var/lib/load"
 _LOAD: Final = (
     f". {CLONE}/{BUNDLES}/workers/env.sh; "

@@ -9,7 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.table.formats.levels import HIGHEST_LEVEL
+import holdfast
+from holdfast._version import PREVIOUS_RELEASE
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 from holdfast_coordinator.bundles.files.installer import ask_cluster
 from holdfast_coordinator.bundles.files.installer.ask_cluster import Node
 from holdfast_coordinator.local_cluster import find_free_ports
@@ -140,6 +142,65 @@ def test_serving_node_that_gives_no_report_leaves_the_level_unknown(capsys):
     assert "n2 did not report its format level: unknown token" in capsys.readouterr().err
 
 
+def running(version, level=LOWEST_SERVED_LEVEL, *, is_ready=True):
+    report = {"version": version, "format_levels": {"current": level}}
+    return Node(True, None if is_ready else "no leader", report)
+
+
+def check_peers(nodes):
+    answers = {f"n{number}": node for number, node in enumerate(nodes, 1)}
+    return ask_cluster.check_peers(SimpleNamespace(urls={}, fetch_nodes=lambda urls: answers), "n1")
+
+
+PREVIOUS, OLDER = running(PREVIOUS_RELEASE), running("0.7.0")
+OLDER_WITHOUT_LEADER = running("0.7.0", is_ready=False)
+UPGRADED = running(holdfast.__version__)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "problem"),
+    [
+        ([OLDER, OLDER, OLDER], "n2 runs Holdfast 0.7.0, n3 runs Holdfast 0.7.0, but"),
+        ([PREVIOUS, PREVIOUS, OLDER], "n3 runs Holdfast 0.7.0, but"),
+        ([running(PREVIOUS_RELEASE, 11)] * 2, "n2 serves at format level 11, but"),
+        ([DOWN, DOWN, OLDER_WITHOUT_LEADER], "n3 runs Holdfast 0.7.0, but"),
+    ],
+    ids=["old cluster", "one old peer", "pinned level", "one node was not stopped"],
+)
+def test_running_cluster_that_this_release_cannot_join_is_outdated(nodes, problem, capsys):
+    assert check_peers(nodes) == "outdated"
+    message = capsys.readouterr().err
+    assert message.startswith(problem)
+    assert f"first bring all nodes to {PREVIOUS_RELEASE}, remove format_level_max" in message
+
+
+@pytest.mark.parametrize(
+    ("nodes", "answer"),
+    [
+        ([PREVIOUS, PREVIOUS, UPGRADED], "current"),
+        ([PREVIOUS, running(f"{PREVIOUS_RELEASE}+patched"), running("0.100.0")], "current"),
+        ([OLDER, PREVIOUS, PREVIOUS], "current"),
+        ([DOWN, DOWN, DOWN], "unknown"),
+        ([DOWN, running(holdfast.__version__, 8, is_ready=False), DOWN], "current"),
+        ([DOWN, running(PREVIOUS_RELEASE, 1, is_ready=False), DOWN], "current"),
+        ([OLDER_WITHOUT_LEADER] * 2 + [UPGRADED] * 3, "current"),
+        ([READY, READY, READY], "unknown"),
+    ],
+    ids=[
+        "rolling upgrade",
+        "other spellings",
+        "the only old node is this one",
+        "all stopped",
+        "first node after an outage",
+        "not founded",
+        "two nodes have missed the outage",
+        "no reports",
+    ],
+)
+def test_cluster_that_this_release_can_join_or_that_is_stopped_is_not_outdated(nodes, answer):
+    assert check_peers(nodes) == answer
+
+
 def test_expired_certificate_prevents_a_restart_unless_it_is_the_nodes_own(check_quorum):
     expired = Node(True, None, why_no_report="certificate verify failed: certificate has expired")
     assert check_quorum([expired, READY, READY]) == "ready"
@@ -148,7 +209,7 @@ def test_expired_certificate_prevents_a_restart_unless_it_is_the_nodes_own(check
 
 
 def test_node_that_returns_with_another_release_is_no_success():
-    node = Node(True, None, {"version": "0.5.0"})
+    node = Node(True, None, {"version": PREVIOUS_RELEASE})
     with pytest.raises(SystemExit, match="another program"):
         ask_cluster.wait_until_ready(
             SimpleNamespace(urls={"n1": ""}, fetch_node=lambda url: node), "n1"

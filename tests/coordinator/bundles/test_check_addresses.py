@@ -145,14 +145,6 @@ def test_second_node_of_a_machine_needs_its_address_there_or_a_setting_of_its_ow
     assert find_refusal(behind_nat) is None
 
 
-def test_node_behind_nat_gets_no_release_that_ignores_its_setting(write_files, monkeypatch):
-    monkeypatch.setattr(check_addresses, "KNOWS_VARIABLE", False)
-    monkeypatch.setenv("HOLDFAST_LISTEN", HERE)
-    behind_nat, direct = write_files(ELSEWHERE), write_files(HERE, folder="direct")
-    assert "ignores HOLDFAST_LISTEN" in find_refusal(behind_nat, behind_nat)
-    assert find_refusal(direct, direct) is None
-
-
 def test_name_is_refused_if_one_of_its_addresses_is_absent(write_files, monkeypatch, capsys):
     fake_names(monkeypatch, {"a.example": [HERE, ELSEWHERE]})
     files = write_files("a.example")
@@ -188,7 +180,7 @@ def test_port_that_the_service_may_not_bind_refuses_a_new_node(write_files, monk
 @pytest.mark.parametrize("raft_host", HOSTS)
 @pytest.mark.parametrize("http_host", HOSTS)
 def test_installer_advises_and_warns_as_the_node_does(http_host, raft_host, monkeypatch, capsys):
-    """The installer also runs with older releases, so it has its own copy of these rules."""
+    """The installer also runs with the previous release, so it has its own copy of these rules."""
     fake_names(monkeypatch, NAMES)
     resolved = {name: [*map(ip_address, known)] for name, known in NAMES.items()}
     node = NodeConfig("n1", Address(http_host, 1), Address(raft_host, 2), Path())

@@ -190,8 +190,8 @@ def test_first_installation_warns_of_no_dropped_package(tmp_path):
 
 def test_release_is_kept_only_while_its_record_names_the_bundles_build(tmp_path):
     """The interpreter stands in for venv and pip, and like the pip of Debian 12 records no checksum of the wheel."""
-    prefix, wheel = tmp_path / "opt", tmp_path / "holdfast_locks-0.6.0-py3-none-any.whl"
-    metadata = "lib/python3/site-packages/holdfast_locks-0.6.0.dist-info"
+    prefix, wheel = tmp_path / "opt", tmp_path / "holdfast_locks-0.8.0-py3-none-any.whl"
+    metadata = "lib/python3/site-packages/holdfast_locks-0.8.0.dist-info"
     python = tmp_path / "python"
     python.write_text(
         f'#!/bin/sh\nif [ "$3" = venv ]; then mkdir -p "$4/bin" "$4/{metadata}"; cp "$0" "$4/bin"; '
@@ -218,6 +218,79 @@ def test_release_is_kept_only_while_its_record_names_the_bundles_build(tmp_path)
     (prefix / "current/build.sha256").unlink()
     assert install("fixed", "inherited") == "keep"
     assert install("fixed").endswith("replace")
+
+
+@pytest.mark.parametrize(
+    ("installed", "bundled", "origin", "outcome"),
+    [
+        ("", "0.7.0", "given", "n1 would run Holdfast 0.7.0, but this bundle needs 0.8.0"),
+        ("0.7.0", "0.9.0", "inherited", "n1 would run Holdfast 0.7.0, but this bundle needs 0.8.0"),
+        ("0.2.0", "0.8.0", "given", "built 0.8.0"),
+        ("0.2.0", "0.9.0", "given", "built 0.9.0"),
+        ("0.8.0", "0.7.0", "inherited", "keeping Holdfast 0.8.0"),
+    ],
+)
+def test_release_before_the_oldest_supported_one_is_replaced_but_never_installed_or_kept(
+    installed, bundled, origin, outcome, tmp_path
+):
+    write_wheel(tmp_path, bundled)
+    script = """
+        cd "$bundle"; fail() { echo "$1"; exit; }; check_release() { :; }; is_too_old_for_cluster() { false; }
+        read_installed_version() { echo "$installed"; }; build_release() { echo "built $version"; }
+        prepare_release
+    """
+    output = call(script, bundle=tmp_path, node="n1", installed=installed, wheel_origin=origin)
+    assert outcome in output.splitlines()[-1]
+
+
+def plan_upgrade(installed, version, peers, state, **variables):
+    """Return the refusal of `check_peers`, or else the planned action. The other nodes answer `peers`, and keep a quorum."""
+    script = """
+        . "$0/trial.sh"; fail() { echo "$1"; exit; }; was_set_up() { :; }
+        ask_cluster() { if [ "$1" = peers ]; then echo "$answer"; else echo ready; fi; }
+        read_property() { echo "$state"; }; systemctl() { [ "$state" = active ]; }
+        check_peers; plan_service_action; echo "$action"
+    """
+    machine = {"node": "n1", "new_release": "folder", "installed_version": installed} | variables
+    return call(script, version=version, answer=peers, state=state, **machine)
+
+
+@pytest.mark.parametrize(
+    ("installed", "peers", "state", "problem"),
+    [
+        ("0.7.0", "outdated", "active", "the running cluster is too old"),
+        ("0.8.0", "outdated", "active", "the running cluster is too old"),
+        ("0.7.0", "outdated", "inactive", "the running cluster is too old"),
+        ("0.2.0", "unknown", "active", "First upgrade all nodes to 0.8.0"),
+    ],
+)
+def test_upgrade_in_an_outdated_running_cluster_is_refused_even_if_an_outage_is_allowed(
+    installed, peers, state, problem
+):
+    refusal = plan_upgrade(installed, "0.9.0", peers, state, allow_outage="yes")
+    assert problem in refusal
+    assert "stop ALL nodes, run install.sh on every machine" in refusal
+
+
+@pytest.mark.parametrize(
+    ("installed", "version", "peers", "state", "action"),
+    [
+        ("0.8.0", "0.9.0", "current", "active", "restart"),
+        ("0.8.0", "0.9.0", "unknown", "active", "restart"),
+        ("0.5.0", "0.8.0", "outdated", "active", "restart"),
+        ("0.2.0", "0.9.0", "unknown", "inactive", "leave"),
+        ("0.2.0", "0.9.0", "current", "active", "restart"),
+    ],
+    ids=["rolling", "single node", "through 0.8.0", "with an outage", "after the outage"],
+)
+def test_upgrade_from_the_previous_release_or_with_all_nodes_stopped_goes_on(
+    installed, version, peers, state, action
+):
+    assert plan_upgrade(installed, version, peers, state) == action
+
+
+def test_renewal_without_another_release_does_not_depend_on_the_peers():
+    assert plan_upgrade("0.9.0", "0.9.0", "outdated", "active", new_release="") == "reload"
 
 
 def test_changed_or_missing_file_is_damage_only_in_a_package_that_the_server_uses(tmp_path):

@@ -70,7 +70,7 @@ done
 has_bundle_support() { "$python" -I -c 'import holdfast_coordinator.cli.machine_restore' 2> /dev/null; }
 
 restore_node() {
-  has_bundle_support || fail "--restore needs Holdfast 0.3.0 or later in $python (with --root, PYTHON=... chooses one). To get it, $WHEEL_REMEDY"
+  has_bundle_support || fail "--restore needs Holdfast $OLDEST_RELEASE or later in $python (with --root, PYTHON=... chooses one). To get it, $WHEEL_REMEDY"
   set -- "$node" "$root" "$(source_of cluster.yml)" "$incarnation"
   [ "$restore" = --without-backup ] || set -- "$@" "$restore"
   incarnation=$("$python" -I -m holdfast_coordinator.cli.machine_restore -- "$@") ||
@@ -117,6 +117,7 @@ fi
 check_configuration
 if [ -z "$restore" ]; then
   check_format_level
+  check_peers
 else
   # A bare machine gets the command at once, because the remedy for a refused restore may need it.
   if [ "$change" = install ]; then switch_release; link_command; fi

@@ -4,7 +4,7 @@
 
 The last two arguments are folders like /etc/holdfast. The nodes are asked with the credentials of the scheduled backups.
 The program runs with the release that the node will get, which may be older than the bundle. So it uses only what
-every release since 0.2.0 has.
+every release since `OLDEST_RELEASE` of releases.sh has.
 
 If HOLDFAST_LISTEN is set, NODE is first asked where it listens, because a machine behind NAT may not reach its own public address.
 """
@@ -12,7 +12,6 @@ If HOLDFAST_LISTEN is set, NODE is first asked where it listens, because a machi
 from __future__ import annotations
 
 import http.client
-import importlib
 import json
 import os
 import re
@@ -29,6 +28,8 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import holdfast
+from holdfast import _version
+from holdfast.table.formats import levels
 from holdfast_coordinator import config
 
 if TYPE_CHECKING:
@@ -166,8 +167,6 @@ class _Connection(http.client.HTTPConnection):
 
 def _find_shortcut(loaded: config.ClusterConfig, name: str) -> tuple[str, int] | None:
     """Return where this machine reaches its node `name`, or None if that is the announced address."""
-    if not hasattr(loaded, "listening_node"):  # releases before 0.7.0
-        return None
     address = loaded.listening_node(name).http
     if address == loaded.node(name).http:
         return None
@@ -297,17 +296,9 @@ def ask_membership(cluster: Cluster, name: str) -> str:
     return "joined" if peers["founding"] or peers["known"] else "new"
 
 
-def _find_highest_level() -> int:
-    try:
-        levels = importlib.import_module("holdfast.table.formats.levels")
-    except ModuleNotFoundError:  # release 0.2.0
-        levels = importlib.import_module("holdfast.table.levels")
-    return int(levels.HIGHEST_LEVEL)
-
-
 def check_format_level(cluster: Cluster, name: str) -> str:
     """Say whether the format level that the nodes report is "supported" by this release, "unsupported" or "unknown"."""
-    highest = _find_highest_level()
+    highest = levels.HIGHEST_LEVEL
     nodes = cluster.fetch_nodes(cluster.urls)
     for other, node in nodes.items():
         if node.report and node.report["format_levels"]["current"] > highest:
@@ -328,9 +319,52 @@ def check_format_level(cluster: Cluster, name: str) -> str:
     return "unknown"
 
 
+def _parse_release(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"[0-9]+", version)[:3]]
+
+
+def _describe_outdated(name: str, node: Node) -> str | None:
+    """Return why a node of this release could not work with `node`, which has given its report, or None if it could."""
+    version, level = node.report["version"], node.report["format_levels"]["current"]
+    if _parse_release(version) < _parse_release(_version.PREVIOUS_RELEASE):
+        return f"{name} runs Holdfast {version}"
+    # A node that is not ready may be new, or may wait for the leader that raises the level.
+    if node.is_ready and level < levels.LOWEST_SERVED_LEVEL:
+        return f"{name} serves at format level {level}"
+    return None
+
+
+def check_peers(cluster: Cluster, name: str) -> str:
+    """Say whether the other running nodes are "current" enough for this release, "outdated" or "unknown".
+
+    While a node serves, only the serving nodes count: one that has missed an upgrade with an outage blocks no other machine.
+    install.sh asks this only for a release after 0.8.0, which accepts all earlier ones and lacks the two constants.
+    """
+    nodes = cluster.fetch_nodes(cluster.urls)
+    is_serving = any(node.is_ready for node in nodes.values())
+    peers = {
+        other: node
+        for other, node in nodes.items()
+        if other != name and node.report and (node.is_ready or not is_serving)
+    }
+    problems = [
+        found for other, node in peers.items() if (found := _describe_outdated(other, node))
+    ]
+    if problems:
+        previous, level = _version.PREVIOUS_RELEASE, levels.LOWEST_SERVED_LEVEL
+        sys.stderr.write(
+            f"{', '.join(problems)}, but Holdfast {holdfast.__version__} joins only nodes of {previous} or later "
+            f"at format level {level} or higher. To upgrade without an outage, first bring all nodes to {previous}, remove "
+            f"format_level_max, and wait until `holdfast doctor` shows level {level}\n"
+        )
+        return "outdated"
+    return "current" if peers else "unknown"
+
+
 QUESTIONS: Final = {
     "format-level": check_format_level,
     "membership": ask_membership,
+    "peers": check_peers,
     "quorum": check_quorum,
     "readiness": ask_readiness,
     "wait": wait_until_ready,

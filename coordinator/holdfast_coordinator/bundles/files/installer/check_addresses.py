@@ -15,7 +15,8 @@ host name, so one absent address is enough. A wildcard of another IP family than
 A wildcard can be bound on every machine, and so can any address with `ip_nonlocal_bind`. So a node joins another node's
 machine only if that machine really has its announced address, or gives it a HOLDFAST_LISTEN of its own.
 
-The program runs as the service, with the release that the node will get. So it uses only what every release since 0.2.0 has.
+The program runs as the service, with the release that the node will get. So it uses only what every release since
+`OLDEST_RELEASE` of releases.sh has.
 """
 
 from __future__ import annotations
@@ -31,14 +32,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import holdfast
 from holdfast_coordinator import config
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 VARIABLE: Final = "HOLDFAST_LISTEN"
-KNOWS_VARIABLE: Final = hasattr(config.ClusterConfig, "listening_node")
 WILDCARDS: Final = {4: "0.0.0.0", 6: "::"}  # noqa: S104 - advised and compared with, not bound
 """The wildcard of each IP version."""
 SHARED_FILE: Final = "/etc/holdfast/holdfast.env"
@@ -51,7 +50,7 @@ def list_addresses(folder: Path, name: str, environ: Mapping[str, str]) -> Addre
     """Return the addresses on which the node `name` would listen, or none if the files in `folder` do not tell."""
     try:
         loaded = config.load(folder / "cluster.yml", environ)
-        node = loaded.listening_node(name) if KNOWS_VARIABLE else loaded.node(name)
+        node = loaded.listening_node(name)
     except config.ConfigError:
         return {}  # no evidence about the machine; install.sh checks the configuration next, and reports its errors
     ports = {"http": node.http, "raft": node.raft, "redis": node.redis}
@@ -163,10 +162,6 @@ def format_own_setting(name: str, announced: Addresses) -> str:
 
 def _refuse_absent_address(name: str, files: Path, address: config.Address, error: OSError) -> None:
     problem = f"{name} would listen on {address}, which is not an address of this machine ({error.strerror})."
-    if not KNOWS_VARIABLE:
-        sys.exit(
-            f"{problem} Holdfast {holdfast.__version__} ignores {VARIABLE}, so a node behind NAT needs 0.7.0 or later"
-        )
     if os.environ.get(VARIABLE):
         sys.exit(
             f"{problem} If this is its machine, correct {VARIABLE}={os.environ[VARIABLE]}. "
@@ -224,14 +219,11 @@ def check_new_node(name: str, addresses: Addresses, files: Path) -> None:
 def check_known_node(name: str, addresses: Addresses, files: Path, installed: Addresses) -> None:
     """Exit with the reason if a node of this machine would get an address that it cannot use. It announces `installed`."""
     present_hosts = {each.host for each in (installed or addresses).values()}
-    is_setting_ignored = bool(os.environ.get(VARIABLE)) and not KNOWS_VARIABLE
-    if is_setting_ignored:
-        sys.stderr.write(f"warning: Holdfast {holdfast.__version__} ignores {VARIABLE}\n")
     for address in {each.host: each for each in addresses.values()}.values():
         error = find_bind_error(address.host, 0)
         if error is None:
             continue
-        if is_setting_ignored or address.host not in present_hosts:
+        if address.host not in present_hosts:
             _refuse_absent_address(name, files, address, error)
         sys.stderr.write(
             f"warning: {name} cannot start until this machine has the address {address.host} ({error.strerror})\n"

@@ -1,6 +1,7 @@
 """Exits with an error if the Holdfast installation of this interpreter is damaged, or this user cannot read all of it.
 
-install.sh runs this program with the installed release and with a new one, so it must work with every release.
+install.sh runs this program with the installed release and with a new one, so it must work with every release that a machine
+may have before an upgrade.
 """
 
 from __future__ import annotations

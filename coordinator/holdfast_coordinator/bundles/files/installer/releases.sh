@@ -2,13 +2,15 @@
 #
 # Each release is a virtual environment in a folder of its own, so one rename switches all of it:
 #
-#   /opt/holdfast/releases/0.6.0-XXXXXX/
-#   /opt/holdfast/current   -> releases/0.6.0-XXXXXX
+#   /opt/holdfast/releases/0.9.0-XXXXXX/
+#   /opt/holdfast/current   -> releases/0.9.0-XXXXXX
 #   /opt/holdfast/previous  -> the release before the last switch
 #   /opt/holdfast/bin       -> current/bin, and likewise the other entries of a virtual environment
 #
-# Up to release 0.5.0, /opt/holdfast was the virtual environment itself. The first switch moves its entries into releases/.
+# After an installation with pip, or by a release up to 0.5.0, /opt/holdfast is the virtual environment itself. The first switch
+# moves its entries into releases/.
 
+OLDEST_RELEASE=0.8.0   # the oldest that this script installs or keeps; it replaces any release
 ENVIRONMENT_ENTRIES='pyvenv.cfg include lib lib64 bin'
 BUILD_RECORD=build.sha256
 WHEEL_REMEDY="run 'holdfast init --renew --wheel FILE' with the wheel of that release, and install the new bundle"
@@ -119,6 +121,12 @@ build_release() {
   sync --file-system "$new_release"
 }
 
+# Fails if the node would run a release that is too old for the checks of this script.
+require_supported_version() {
+  is_older "$version" "$OLDEST_RELEASE" || return 0
+  fail "$node would run Holdfast $version, but this bundle needs $OLDEST_RELEASE or later, so nothing was changed. To upgrade, $WHEEL_REMEDY. To stay on $version, renew the bundles with the holdfast command of $version"
+}
+
 # Sets $version and $python to those of the release that the node will run. $new_release is its folder, or empty if it stays.
 prepare_release() {
   python=$prefix/bin/python new_release= is_damaged=
@@ -132,8 +140,10 @@ prepare_release() {
   if [ "$change" = keep ]; then
     version=$installed_version
     explain_kept_release
+    require_supported_version
   else
     version=$bundle_version
+    require_supported_version
     build_release
   fi
 }

@@ -99,7 +99,6 @@ explain_failed_start() {
 schedule_backups() {
   [ -z "$restore" ] || systemctl stop holdfast-backup.timer   # so that the restored cluster is backed up soon
   systemctl --quiet enable --now holdfast-backup.timer || warn "no backups are scheduled on this machine"
-  ! is_older "$version" 0.3.0 || warn "scheduled backups fail until $program is upgraded; see docs/operations/upgrading.md"
 }
 
 report_service_action() {

@@ -127,3 +127,17 @@ check_format_level() {
   [ "$change" != downgrade ] || fail "this cluster cannot go back to Holdfast $version, because its format level never falls. Nothing was changed"
   fail "$node needs the cluster's release, which is newer than Holdfast $version, so nothing was changed. As the operator, $WHEEL_REMEDY"
 }
+
+# Fails if the new release could not join the nodes that are running. If all of them are stopped, this is an upgrade with an outage.
+# Release 0.8.0 joins the nodes of every earlier one.
+check_peers() {
+  [ -n "$new_release" ] && is_older 0.8.0 "$version" || return 0
+  outage="stop ALL nodes, run install.sh on every machine, and then start them all"
+  peers=$(ask_cluster peers) || peers=unknown
+  [ "$peers" != outdated ] ||
+    fail "the running cluster is too old for Holdfast $version (see above), so nothing was changed. To upgrade with an outage instead, $outage"
+  # The nodes of the first releases give no report to the token of the backups, so the machine's own release is the evidence.
+  if [ "$peers" = unknown ] && is_older "${installed_version:-$version}" "$OLDEST_RELEASE" && systemctl --quiet is-active "$unit"; then
+    fail "$node runs Holdfast $installed_version, and no other node has reported a newer release, so nothing was changed. First upgrade all nodes to $OLDEST_RELEASE. To upgrade with an outage instead, $outage"
+  fi
+}
