@@ -46,7 +46,7 @@ COPIES: Final = {
     "README.md": ("[version {}]",),
     "docs/guide/installing.md": ("[version {}]", "holdfast_locks-{}-"),
     "docs/guide/typescript.md": ("holdfast-locks-{}.tgz",),
-    PAGE: ("holdfast_locks-{}-", "all nodes run {},", "the tag `{}`"),
+    PAGE: ("holdfast_locks-{}-", "all nodes run {}.", "the tag `{}`"),
 }
 """For each file, the phrases in which `{}` is the current version. Any other mention is history, or another package's version."""
 
