@@ -1,4 +1,4 @@
-"""The load, the HTTP calls and the verdict that day.py, kill_loop.py, mixed_versions.py and machines/ share."""
+"""The load, the HTTP calls and the verdict that day.py, kill_loop.py, machines/ and the upgrade tests share."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ redis_databases: separate
 #   size_mib_max: 16384       # uncompressed; at most half of the file system counts
 
 # Limits the format level during an upgrade, so that nodes can return to the previous version (docs/operations/upgrading.md).
-# format_level_max: 1
+# format_level_max: 12
 
 # The web console at /ui/ of each node (docs/operations/console.md).
 # console: false

@@ -77,8 +77,7 @@ class LocalCluster:
         self._processes: dict[str, asyncio.subprocess.Process] = {}
 
     async def __aenter__(self) -> Self:
-        self.directory.mkdir(parents=True, exist_ok=True)
-        self.config_path.write_text(self._render_config())
+        self.write_config()
         self._before_start(self.config_path)
         try:
             await self._spawn_nodes_and_wait_ready(self.names, "--bootstrap")
@@ -89,6 +88,11 @@ class LocalCluster:
 
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
+
+    def write_config(self) -> None:
+        """Write cluster.yml. `async with` does this; call it only to `start` some of the nodes on existing data directories."""
+        self.directory.mkdir(parents=True, exist_ok=True)
+        self.config_path.write_text(self._render_config())
 
     @property
     def config_path(self) -> Path:

@@ -35,6 +35,7 @@ from holdfast_coordinator import config
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.forwarding import MESSAGE_VERSION
 from holdfast_coordinator.offline import backups
+from holdfast_coordinator.offline.table_replayer import LockTableReplayer
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import snapshots
@@ -121,7 +122,7 @@ def test_peer_frames_of_every_version_are_decoded(level: int) -> None:
     kind, payloads = frames.decode_body(said["forwarded operations"], ENTRY_BYTES_MAX)
     version, boot, first, raws = msgpack.unpackb(payloads[0])
     assert (kind, version, boot, first) == (frames.KIND_APPLICATION, MESSAGE_VERSION, 3, 17)
-    decoded = [compaction.decode_entry(_alone(raw)).operations[0][1] for raw in raws]
+    decoded = [decode_entry(_alone(raw)).operations[0][1] for raw in raws]
     assert [each for each in decoded if isinstance(each, Malformed)] == [
         Malformed("not an operation")
     ]
@@ -253,10 +254,8 @@ def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
 ) -> None:
     before = replayed(level)
     keys = {*before.state.occupants, *before.state.history.previous, *dict(before.state.records)}
-    replayer = compaction.LockTableReplayer(
-        compaction.serialize_limits(Limits()), before.snapshot()
-    )
-    replayer.apply(1, 1, encode_entry(Entry(0, 0, level=HIGHEST_LEVEL)))
+    replayer = LockTableReplayer(Limits(), before.snapshot())
+    replayer.apply(1, encode_entry(Entry(0, 0, level=HIGHEST_LEVEL)))
     replayer.write_attachments(tmp_path, 1)
     machine = Machine.restore(replayer.snapshot())
     with closing(StoreGeneration(tmp_path)) as store:

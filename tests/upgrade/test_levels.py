@@ -7,10 +7,17 @@ from typing import Any
 
 import msgpack
 import pytest
+from previous_release import PREVIOUS
 
+from holdfast._version import PREVIOUS_RELEASE
 from holdfast.table.formats import levels
 from holdfast.table.formats.codec import decode_entry, peek_format_level
-from holdfast.table.formats.levels import HIGHEST_LEVEL, FormatLevelRange
+from holdfast.table.formats.levels import (
+    HIGHEST_LEVEL,
+    LOWEST_SERVED_LEVEL,
+    SUPPORTED_LEVELS,
+    FormatLevelRange,
+)
 from holdfast.table.formats.snapshot import SnapshotUnreadable
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
@@ -27,8 +34,8 @@ from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_jepsen.doubles.entries import encode_entry
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
-OLD = FormatLevelRange(highest=1)
-NEW = FormatLevelRange(highest=2)
+OLD = FormatLevelRange(lowest=1, highest=1)
+NEW = FormatLevelRange(lowest=1, highest=2)
 
 
 class Log(ScriptedLog):
@@ -154,7 +161,7 @@ async def test_version_report_from_earlier_connection_is_discarded(cluster: Clus
     """A leader must forget which data formats a node supports when that node reconnects, as it may have been downgraded.
 
     time 0: node n3 tells the leader that it supports format 2
-    time 1: n3 restarts with the first version of Holdfast, which does not report its formats
+    time 1: n3 restarts with the old version, and its report has not arrived yet
     time 2: n2, the last other old node, is upgraded; the cluster must stay at format 1
     """
     for name in ("n1", "n3"):
@@ -208,24 +215,64 @@ async def test_node_stops_with_error_on_unsupported_format_level(cluster: Cluste
     raised.apply(Entry(1, 0, level=2))
     with pytest.raises(EngineFailure, match=f"the snapshot of entry 9 {newer}"):
         list(node.load_snapshot(9, 1, raised.snapshot()))
-    held = FormatLevelRange(highest=1, held=True).explain_unsupported(2) or ""
+    held = FormatLevelRange(1, 1, held=True).explain_unsupported(2) or ""
     assert "remove format_level_max" in held
 
 
-async def test_node_too_new_for_log_format_stops_with_error(cluster: Cluster) -> None:
-    """A node must stop with a clear error if its Raft log or snapshot has a data format that it no longer supports.
+def test_nodes_run_beside_the_previous_release_at_its_highest_level() -> None:
+    assert PREVIOUS.level >= LOWEST_SERVED_LEVEL
 
-    This can happen when an upgrade skips a version of Holdfast.
-    """
-    node = cluster.nodes["n3"]
-    node._levels.supported = FormatLevelRange(lowest=2, highest=3)
-    older = (
-        "has format level 1, but this version of holdfast supports levels from 2 on; upgrade one"
-    )
-    with pytest.raises(EngineFailure, match=f"log entry 9 {older}"):
-        node.apply(9, 1, encode_entry(Entry(1, 0)))
-    with pytest.raises(EngineFailure, match=f"the snapshot of entry 9 {older}"):
-        list(node.load_snapshot(9, 1, Machine(Limits()).snapshot()))
+
+async def test_first_entry_raises_an_old_log_to_the_served_level_while_a_node_is_down(
+    cluster: Cluster,
+) -> None:
+    before = len(cluster.written())
+    for name in cluster.names:
+        cluster.stop(name)
+    for name in ("n1", "n2"):
+        cluster.start(name, SUPPORTED_LEVELS)
+    del cluster.log.engines["n3"]
+    cluster.log.elect("n1")
+    await cluster.settle()
+    assert set(cluster.written()[before:]) == {LOWEST_SERVED_LEVEL}
+    assert cluster.levels[:2] == [LOWEST_SERVED_LEVEL] * 2
+
+
+async def test_node_is_not_ready_while_an_older_leader_keeps_the_level_below_the_served_one(
+    cluster: Cluster,
+) -> None:
+    for name, known in (("n2", NEW), ("n3", FormatLevelRange(lowest=2, highest=2))):
+        cluster.stop(name)
+        cluster.start(name, known)
+    cluster.log.elect("n1")
+    await cluster.settle()
+    for node in cluster.nodes.values():
+        node.run_housekeeping()
+    assert cluster.levels == [1, 1, 1]
+    assert [node.is_ready for node in cluster.nodes.values()] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("version", "highest", "is_refused"),
+    [
+        ("0.1.0", 7, True),
+        ("0.7.0", LOWEST_SERVED_LEVEL, True),
+        (PREVIOUS_RELEASE, LOWEST_SERVED_LEVEL - 1, True),
+        (PREVIOUS_RELEASE, LOWEST_SERVED_LEVEL, False),
+        (f"{PREVIOUS_RELEASE}+local", LOWEST_SERVED_LEVEL, False),
+        ("0.100.0", HIGHEST_LEVEL + 1, False),
+        ("1.0.0", HIGHEST_LEVEL + 1, False),
+    ],
+)
+async def test_peer_is_refused_only_below_the_previous_release_or_the_served_level(
+    version: str, highest: int, is_refused: bool
+) -> None:
+    cluster = Cluster()
+    cluster.start("n1", SUPPORTED_LEVELS)
+    peer = FormatLevelTracker("n2", cluster.names, FormatLevelRange(1, highest), version)
+    cluster.nodes["n1"].on_message("n2", peer.encode_report(1))
+    release = f"it runs {version}, with format levels up to {highest}"
+    assert cluster.log.engines["n1"].refused == ({"n2": release} if is_refused else {})
 
 
 async def test_invalid_version_report_is_counted_and_ignored(cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""Tests of a rolling upgrade under load, with real nodes and journals on a simulated network and virtual time."""
+"""Tests of upgrades under load, with real nodes and journals on a simulated network and virtual time."""
 
 from __future__ import annotations
 
@@ -10,8 +10,14 @@ from typing import Any
 import pytest
 
 from holdfast.errors import HoldfastError
-from holdfast.table.formats.levels import FormatLevelRange
+from holdfast.table.formats.levels import (
+    HIGHEST_LEVEL,
+    LOWEST_SERVED_LEVEL,
+    SUPPORTED_LEVELS,
+    FormatLevelRange,
+)
 from holdfast.table.invariants import check_invariants
+from holdfast.table.machine import Machine
 from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.rng import Rng
@@ -24,12 +30,12 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import catalog as workloads
 
 NAMES = ("n1", "n2", "n3")
-OLD, NEW = FormatLevelRange(highest=1), FormatLevelRange(highest=2)
+BEFORE, AFTER = HIGHEST_LEVEL - 1, HIGHEST_LEVEL
+OLD, NEW = FormatLevelRange(BEFORE, BEFORE), FormatLevelRange(BEFORE, AFTER)
 AWAY = 700 * MILLISECOND
 """Longer than an election, so that each restart of the leader costs one."""
 WITHIN = 20 * SECOND
 KEPT_KEY = "held through it all"
-SNAPSHOT_VERSIONS = {1: 2, 2: 3}
 
 
 def node_class(versions: dict[str, FormatLevelRange]) -> type[Node]:
@@ -46,9 +52,9 @@ def node_class(versions: dict[str, FormatLevelRange]) -> type[Node]:
 
 
 class Upgrade:
-    def __init__(self, seed: int, workload: str) -> None:
+    def __init__(self, seed: int, workload: str, old: FormatLevelRange = OLD) -> None:
         self.world = World()
-        self.versions = dict.fromkeys(NAMES, OLD)
+        self.versions = dict.fromkeys(NAMES, old)
         self.cluster = Cluster(
             self.world,
             seed,
@@ -112,7 +118,7 @@ class Upgrade:
         assert {node.machine.level for node in self.nodes} == {level}
         for node in self.nodes:
             check_invariants(node.machine)
-            assert node.machine.snapshot()[1] == SNAPSHOT_VERSIONS[level]
+            assert Machine.restore(node.machine.snapshot()).level == level
             if node.is_ready:
                 assert [h.token for h in node.machine.lock(KEPT_KEY).holders] == self.held
         history = self.cluster.history
@@ -131,13 +137,13 @@ def test_rolling_upgrade_under_load_loses_no_lock_and_raises_the_format_version_
     upgrade.until(lambda: bool(upgrade.held) and upgrade.all_caught_up())
     done = upgrade.cluster.completed_operations
     for name in upgrade.order():
-        assert {node.machine.level for node in upgrade.nodes} == {1}
+        assert {node.machine.level for node in upgrade.nodes} == {BEFORE}
         upgrade.restart(name, NEW)
         upgrade.until(lambda done=done: upgrade.cluster.completed_operations > done)  # type: ignore[misc]
         done = upgrade.cluster.completed_operations
-    upgrade.until(lambda: {node.machine.level for node in upgrade.nodes} == {2})
+    upgrade.until(lambda: {node.machine.level for node in upgrade.nodes} == {AFTER})
     upgrade.until(lambda: upgrade.cluster.completed_operations > done + 20)
-    upgrade.check(2)
+    upgrade.check(AFTER)
     assert upgrade.held
 
 
@@ -147,7 +153,7 @@ def test_upgrade_rolled_back_halfway_loses_nothing() -> None:
     first, second, _ = upgrade.order()
     for name, known in ((first, NEW), (second, NEW), (first, OLD), (second, OLD)):
         upgrade.restart(name, known)
-    upgrade.check(1)
+    upgrade.check(BEFORE)
     assert upgrade.held
 
 
@@ -158,13 +164,38 @@ def test_node_downgraded_after_level_raise_stops_with_error() -> None:
     for server in upgrade.cluster.servers:
         server.kill()
         server.start()
-    upgrade.until(lambda: {node.machine.level for node in upgrade.nodes} == {2})
+    upgrade.until(lambda: {node.machine.level for node in upgrade.nodes} == {AFTER})
     victim = upgrade.order()[0]
     server = next(each for each in upgrade.cluster.servers if each.name == victim)
     server.kill()
     upgrade.versions[victim] = OLD
     server.start()
     upgrade.until(lambda: server.failure is not None)
-    assert "supports levels up to 1; start the newer version" in str(server.failure)
+    assert f"supports levels up to {BEFORE}; start the newer version" in str(server.failure)
     done = upgrade.cluster.completed_operations
     upgrade.until(lambda: upgrade.cluster.completed_operations > done)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", [10, 11])
+@pytest.mark.parametrize(("seed", "workload"), [(1, "hot-key"), (2, "queue"), (3, "several-keys")])
+def test_upgrade_with_an_outage_under_load_loses_no_lock_whichever_node_stays_down(
+    seed: int, workload: str, level: int
+) -> None:
+    upgrade = Upgrade(seed, workload, old=FormatLevelRange(level, level))
+    cluster = upgrade.cluster
+    upgrade.until(lambda: bool(upgrade.held) and cluster.completed_operations > 20)
+    late = upgrade.order()[seed % len(NAMES)]
+    for server in cluster.servers:
+        server.kill()
+        upgrade.versions[server.name] = SUPPORTED_LEVELS
+    for server in cluster.servers:
+        if server.name != late:
+            server.start()
+    done = cluster.completed_operations
+    upgrade.until(lambda: cluster.completed_operations > done + 20)
+    upgrade.check(LOWEST_SERVED_LEVEL)
+    upgrade.restart(late, SUPPORTED_LEVELS)
+    upgrade.until(lambda: {node.machine.level for node in upgrade.nodes} == {HIGHEST_LEVEL})
+    upgrade.check(HIGHEST_LEVEL)
+    assert upgrade.held

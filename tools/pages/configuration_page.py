@@ -21,7 +21,7 @@ import msgspec
 from configuration_page_text import PAGE_HEADER, SECTION_INTROS
 
 from holdfast import wire
-from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 from holdfast.table.incarnations import INCARNATION_MAX
 from holdfast.table.limits.definitions import KEYS_PER_ACQUIRE_CEILING, Limits
 from holdfast_coordinator import access, config
@@ -219,7 +219,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     ),
     "format_level_max": SettingDoc(
         "level",
-        ValueRange(LOWEST_LEVEL, HIGHEST_LEVEL),
+        ValueRange(LOWEST_SERVED_LEVEL, HIGHEST_LEVEL),
         "Caps the format level during an [upgrade](../operations/upgrading.md), so that you can still downgrade the nodes.",
     ),
     "console": SettingDoc("true or false", None, "Serves the [console](../operations/console.md) at `/ui/`. May differ by node."),

@@ -256,8 +256,6 @@ def _list_compared_settings(poll: ClusterPoll) -> list[str]:
     """Return the sorted names of the reported settings that should be equal on all nodes."""
     names = {name for report in poll.reports for name in view_of(report).settings}
     names.discard("format_level_max")  # it differs during every upgrade, and has its own check
-    if any(view.limits.changeable for view in poll.views):
-        names.discard("limits")  # they are replicated, so only a lagging node differs
     return sorted(names)
 
 
@@ -275,12 +273,9 @@ def _judge_differing_setting(poll: ClusterPoll, setting: str) -> tuple[Severity,
     if _differs_only_between_versions(poll, setting):
         advice = "the versions may have different defaults; finish the upgrade, then compare again"
         return "warning", advice
-    restart = "give all nodes the same cluster.yml, and restart those whose file changed"
-    if setting == "limits":
-        return "bad", f"{restart}; nodes with different limits or quotas refuse each other"
     if setting in _RELOADED_SETTINGS:
         return "warning", "give all nodes the same cluster.yml, then run: holdfast reload"
-    return "warning", restart
+    return "warning", "give all nodes the same cluster.yml, and restart those whose file changed"
 
 
 def _differ_only_in_members(poll: ClusterPoll, node_lists: Iterable[str]) -> bool:

@@ -16,7 +16,6 @@ from holdfast.cli.cluster.admin_api import AdminRequest, AdminRequestError
 from holdfast.cli.output import fail, print_notice
 from holdfast.protocol.cluster.administration import FoundingStatus
 from holdfast.protocol.decoding import decode_response
-from holdfast.wire import Code
 from holdfast_coordinator.bundles import FOUNDING_RECORD_FILE
 
 if TYPE_CHECKING:
@@ -95,11 +94,6 @@ async def _ask(
             body = await admin_api.send_to_cluster(http, [url], request)
             return decode_response(body, FoundingStatus)
         except AdminRequestError as error:
-            if error.code == Code.NOT_FOUND:
-                detail = (
-                    f"{url} runs a version that knows only `holdfast serve --bootstrap`; upgrade it"
-                )
-                raise AdminRequestError(detail, exit_codes.FAILED) from error
             if error.exit_code != exit_codes.UNREACHABLE:
                 raise
             if asyncio.get_running_loop().time() >= deadline:

@@ -9,7 +9,7 @@ import dataclasses
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
-from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 from holdfast.table.limits.definitions import KEYS_PER_ACQUIRE_CEILING, Limits
 from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import (
@@ -87,8 +87,11 @@ def validate_history(path: Path, raw: HistorySettings) -> HistorySettings:
 
 def validate_format_level(path: Path, value: int) -> int:
     """Return the format level if this version supports it, or raise `ConfigError`."""
-    suffix = ", the format levels that this version supports"
-    check_range(path, "$.format_level_max", value, LOWEST_LEVEL, HIGHEST_LEVEL, suffix)
+    suffix = (
+        ", the format levels that this version serves; remove the setting, "
+        "and see docs/operations/upgrading.md if the cluster is at a lower level"
+    )
+    check_range(path, "$.format_level_max", value, LOWEST_SERVED_LEVEL, HIGHEST_LEVEL, suffix)
     return value
 
 

@@ -1,7 +1,7 @@
 """The variable `HOLDFAST_LISTEN`, with which a node listens on other addresses than it announces.
 
 cluster.yml has the addresses at which others reach a node, and is the same everywhere. Where the node listens is a fact of its
-machine, so it is in the environment, which older releases and other nodes never read. `load` reads the variable, and
+machine, so it is in the environment, which other nodes never read. `load` reads the variable, and
 `ClusterConfig.listening_node(name)` returns the node with the addresses to bind.
 """
 

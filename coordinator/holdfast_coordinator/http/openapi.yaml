@@ -2771,7 +2771,7 @@ components:
       properties:
         cluster: {type: string}
         revision: {$ref: '#/components/schemas/Count', description: 'The revision of the limits, which is 0 until the first change.'}
-        changeable: {type: boolean, description: Whether the limits can be changed.}
+        changeable: {type: boolean, description: 'Whether the limits can be changed, which is always so.'}
         limits:
           type: array
           items:
@@ -3003,7 +3003,7 @@ components:
             done_bytes_max: {$ref: '#/components/schemas/Count'}
             redis_keys_max: {$ref: '#/components/schemas/Count'}
             redis_bytes_max: {$ref: '#/components/schemas/Count'}
-            changeable: {type: boolean, description: Whether the format level allows changing the limits.}
+            changeable: {type: boolean, description: 'Whether the limits can be changed, which is always so.'}
         redis_databases:
           description: Whether each database number on the Redis-compatible port has a separate lock namespace.
           type: object

@@ -92,8 +92,6 @@ class Founder:
             return f"{name} has met a member of an existing cluster; see `holdfast doctor`"
         if config.incarnation > 0:
             return f"{name} has `incarnation: {config.incarnation}`, and only `holdfast restore` creates such a cluster"
-        if config.format_level_max < DOUBT_DETAILS_LEVEL:
-            return f"{name} has a format_level_max below {DOUBT_DETAILS_LEVEL}; remove the setting and restart the node"
         for each in config.concerns:
             if each.placeholder is not None:
                 return f"{name} has a placeholder as {each.setting}; set a real value and restart the node"

@@ -1,7 +1,7 @@
 """A background task that logs changes to the cluster's limits, compares them with cluster.yml, and upgrades old defaults.
 
-A cluster starts with the low default limits of older releases, so that old and new nodes apply the log identically. When the log
-format reaches version 7, the leader increases these limits once. After that, only an operator changes the limits.
+Every log starts with the low default limits of the first releases, because stored journals were written under them, and must
+replay identically. The leader increases these limits once. After that, only an operator changes the limits.
 """
 
 from __future__ import annotations

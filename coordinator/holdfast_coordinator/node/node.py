@@ -28,9 +28,7 @@ from holdfast.table.containers.steps import Steps
 from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry, peek_format_level
 from holdfast.table.formats.levels import (
     DOUBT_DETAILS_LEVEL,
-    MEMBERSHIP_CHANGES_LEVEL,
     SUPPORTED_LEVELS,
-    UNSTORED_COMMITS_LEVEL,
     FormatLevelRange,
     required_level,
 )
@@ -67,7 +65,6 @@ from holdfast_coordinator.node.throttle import (
     paused_node_refusal,
 )
 from holdfast_coordinator.node.types import (
-    AdminRefused,
     ClusterStatus,
     MemberAddressSource,
     Submission,
@@ -324,18 +321,11 @@ class Node:
 
     async def add_member(self, name: str, raft: tuple[str, int], http: str) -> None:
         """Add a node as a learner that votes once it has caught up, or raise `AdminRefused`."""
-        self._require_membership_change_support()
         await self.admin.add_member(Member(name, raft, http))
 
     async def remove_member(self, name: str) -> None:
         """Remove a node from the cluster, or raise `AdminRefused`."""
-        self._require_membership_change_support()
         await self.admin.remove_member(name)
-
-    def _require_membership_change_support(self) -> None:
-        if self._table.level < MEMBERSHIP_CHANGES_LEVEL:
-            detail = "membership cannot change until every node of the cluster runs this version; see `holdfast doctor`"
-            raise AdminRefused("conflict", detail)
 
     async def reload_addresses(self) -> int:
         """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
@@ -374,8 +364,18 @@ class Node:
         return self._throttle.status.state == "paused" and not self.engine.is_leader
 
     @property
+    def is_at_served_level(self) -> bool:
+        """Whether the lock table has reached the lowest format level that this node serves. It is lower early in the replay."""
+        return self._table.level >= self._levels.supported.lowest
+
+    @property
     def is_ready(self) -> bool:
-        """Whether this node can serve clients: it knows a leader, is not damaged or paused, and lags by at most `LAG_MS_MAX`."""
+        """Whether this node can serve clients.
+
+        It must know a leader, be at a format level that it serves, be neither damaged nor paused, and lag by at most `LAG_MS_MAX`.
+        """
+        if not self.is_at_served_level:
+            return False
         lag_ms = None if self.is_damaged or self._is_paused else self.lag_ms
         return self.leader is not None and lag_ms is not None and lag_ms <= LAG_MS_MAX
 
@@ -444,11 +444,6 @@ class Node:
         """Whether an operation of this node waits for its log entry or for a lock."""
         return bool(self._submissions.outstanding or self._submissions.waiting)
 
-    def accepts_unstored_commits(self, peer: str) -> bool:
-        """Return whether a peer has reported, on its current connection, a format level that knows `Append.unstored_commits`."""
-        report = self._levels.get_report(peer)
-        return report is not None and report.highest >= UNSTORED_COMMITS_LEVEL
-
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return the next log entry for this leader to append, or None if none is due."""
         if term != self._founding_term:
@@ -472,7 +467,8 @@ class Node:
         level = reached
         if reached < highest:
             self._members.refresh(engine)
-            level = max(reached, self._levels.highest_common_level(engine.connected_peers))
+            common = self._levels.highest_common_level(engine.connected_peers)
+            level = max(reached, self._levels.supported.lowest, common)
         return batcher.build_next_entry_if_due(
             term,
             last_index=raft.last_index,
@@ -498,8 +494,7 @@ class Node:
     def _apply_in_steps(self, index: int, payload: bytes) -> Steps:
         """Apply one entry to the lock table in steps, then deliver its outcomes to this node's callers."""
         entry = decode_entry(payload)
-        supported = self._levels.supported
-        if entry is EMPTY_ENTRY or not supported.lowest <= entry.level <= supported.highest:
+        if entry is EMPTY_ENTRY or entry.level > self._levels.supported.highest:
             raise self._build_unsupported_entry_failure(index, payload)
         level = self._table.level
         outcomes: list[tuple[Origin, TableOutcome]] = []
@@ -577,11 +572,6 @@ class Node:
             self._time_out_requests()
             if self.hooks.on_damage is not None:
                 self.hooks.on_damage()
-
-    def can_repair_from(self, peer: str) -> bool:
-        """Return whether a peer's version supports sending its snapshot to repair a damaged node."""
-        report = self._levels.get_report(peer)
-        return report is not None and report.can_repair
 
     def on_attachment_damaged(self, path: str, reason: str) -> None:
         """Handle a corrupt RocksDB file: rebuild the event history if `path` is part of it, or else start a repair from a peer."""
@@ -690,16 +680,20 @@ class Node:
             log.warning("peer_message_rejected", peer=peer)
 
     def _on_version_report(self, peer: str, payload: bytes) -> None:
-        is_repeated = self._levels.get_report(peer) is not None
-        report = self._levels.record_report(peer, payload)
+        report = peer_levels.decode_version_report(payload)
+        if self._levels.is_too_old(report):
+            release = f"it runs {report.version}, with format levels up to {report.highest}"
+            self.engine.refuse_older_peer(peer, release)
+            return
         own = self._levels.supported
         if report.level > own.highest:
             raise EngineFailure(f"the log of {peer} {own.explain_unsupported(report.level)}")
-        if is_repeated and report.backlog is not None:
+        is_repeated = self._levels.get_report(peer) is not None
+        self._levels.record_report(peer, report)
+        if is_repeated:
             return  # only the condition is news, and the housekeeping reads it
-        self.engine.on_peer_limits(peer, report.initial_limits)
-        if report.highest < self._table.level:
-            log.warning("peer_is_too_old", peer=peer, version=report.version, knows=report.highest)
+        if report.initial_limits is not None:
+            self.engine.on_peer_limits(peer, report.initial_limits)
         if self.engine.is_leader:
             self.engine.request_round()
 
@@ -725,7 +719,7 @@ class Node:
         for peer, report in self._levels.list_reports(self.engine.connected_peers).items():
             if report.digest is not None:
                 self._divergence.compare(peer, *report.digest)
-            if report.backlog is not None and self._reported.get(peer) != condition:
+            if self._reported.get(peer) != condition:
                 self._send_version_report(peer)
 
     def on_leader_change(self, leader: str | None, term: int) -> None:

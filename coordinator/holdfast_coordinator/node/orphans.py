@@ -22,8 +22,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.formats.levels import ATTEMPTS_LEVEL
-from holdfast.table.operations import Acquire, Release, ReleaseWithOutcome, Withdraw
+from holdfast.table.operations import Acquire, ReleaseWithOutcome, Withdraw
 
 if TYPE_CHECKING:
     import asyncio
@@ -116,10 +115,7 @@ class OrphanCleaner:
             self._release_unused(operation.session, token)
 
     def _release_unused(self, session: str, token: int) -> None:
-        if self._table.level >= ATTEMPTS_LEVEL:
-            self._forwarding.submit_internal_operation(ReleaseWithOutcome(session, token, "unused"))
-        else:
-            self._forwarding.submit_internal_operation(Release(session, token))
+        self._forwarding.submit_internal_operation(ReleaseWithOutcome(session, token, "unused"))
 
     def withdraw_waiters_of_lost_peers(self, members: Collection[str], now_ns: int) -> None:
         """Withdraw, as the leader, the waiters without a request id that were submitted at disconnected nodes.

@@ -1,28 +1,32 @@
 """Negotiation of the log format version (format level) between nodes during a rolling upgrade.
 
-An upgrade proceeds like this:
+A rolling upgrade proceeds like this:
 
-    time 0   every node runs the old version; the log is at level 1
-    time 1   n1, n2 and n3 are restarted with the new one, one after the other; each reports that it knows levels up to 2
-    time 2   the leader is connected with all of them, and has all reports: its next entry is of level 2
+    time 0   every node runs the previous release; the log is at its highest level, L
+    time 1   n1, n2 and n3 are restarted with the new one, one after the other; each reports that it knows levels up to L + 1
+    time 2   the leader is connected with all of them, and has all reports: its next entry is of level L + 1
 
-* A node sends its version report on connecting. The report is valid only for that connection, because the node may return as
-  another version. The report also has the node's `NodeCondition`, and is resent when that changes.
-* The level rises only when every member has reported support for it on its current connection to the leader. A
+* A node sends its version report on connecting, before any Raft message. The report is valid only for that connection, because the
+  node may return as another version. The report also has the node's `NodeCondition`, and is resent when that changes.
+* A peer is refused if it is older than the previous release, or does not support the lowest level that this node serves.
+* So every node that can vote for a leader supports that level, and the leader raises a lower one to it at once. This upgrades a new
+  cluster, a restored one, and the directories of any older release, even while a node is down.
+* Beyond that, the level rises only when every member has reported support for it on its current connection to the leader. A
   disconnected node holds the level back.
 * The level never falls. A node that sees a level above those it supports stops with an error.
 
-A version that predates this report logs it once as unknown and continues, so a missing report means level 1.
 `holdfast.table.formats.levels` defines the levels.
 """
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, cast
 
 import msgpack
 
+from holdfast._version import PREVIOUS_RELEASE
 from holdfast.table.formats.levels import LEVEL_MAX, FormatLevelRange
 from holdfast_coordinator.node.initial_limits import encode_limits
 from holdfast_coordinator.node.throttle import CONDITIONS, NO_BACKLOG, BacklogReport
@@ -53,11 +57,8 @@ class VersionReport:
     level: int
     version: str
     initial_limits: bytes | None = None
-    """The encoded limits with which the peer replays the log, or None if its version does not report them."""
-    can_repair: bool = False
-    """Whether the peer sends its snapshot to a damaged node that asks for it."""
-    backlog: BacklogReport | None = None
-    """The peer's backlog, or None if its version does not report it. Such a peer gets no repeated reports."""
+    """The encoded limits with which the peer replays the log."""
+    backlog: BacklogReport = NO_BACKLOG
     snapshot_age: SnapshotAge | None = None
     digest: tuple[int, int] | None = None
     """A recent log index, and the digest of the peer's lock table after that entry."""
@@ -95,6 +96,7 @@ class FormatLevelTracker:
         limits = None if initial_limits is None else encode_limits(initial_limits)
         own = self.supported
         versions = [MESSAGE_VERSION, own.lowest, own.highest, level, self._version]
+        # The previous release asks a peer to repair its record store only if the field after the limits is True.
         packed: bytes = msgpack.packb([*versions, limits, True, backlog, snapshot_age, digest])
         return packed
 
@@ -102,10 +104,14 @@ class FormatLevelTracker:
         """Discard a peer's version report, because the peer has reconnected."""
         self._reports.pop(peer, None)
 
-    def record_report(self, peer: str, payload: bytes) -> VersionReport:
-        """Decode, store and return a peer's version report, or raise `InvalidVersionReport`."""
-        self._reports[peer] = report = decode_version_report(payload)
-        return report
+    def is_too_old(self, report: VersionReport) -> bool:
+        """Return whether the sender of a report must not take part in this node's cluster."""
+        is_older_release = _parse_release(report.version) < _parse_release(PREVIOUS_RELEASE)
+        return is_older_release or report.highest < self.supported.lowest
+
+    def record_report(self, peer: str, report: VersionReport) -> None:
+        """Store a peer's latest version report."""
+        self._reports[peer] = report
 
     def get_report(self, peer: str) -> VersionReport | None:
         """Return the peer's latest version report, or None."""
@@ -116,10 +122,8 @@ class FormatLevelTracker:
         return {peer: each for peer, each in sorted(self._reports.items()) if peer in connected}
 
     def list_backlogs(self, connected: Collection[str]) -> dict[str, BacklogReport]:
-        """Return how far each connected peer's snapshots lag, as last reported. An older release counts as not lagging."""
-        return {
-            peer: each.backlog or NO_BACKLOG for peer, each in self.list_reports(connected).items()
-        }
+        """Return how far each connected peer's snapshots lag, as last reported."""
+        return {peer: each.backlog for peer, each in self.list_reports(connected).items()}
 
     def highest_common_level(self, connected: Collection[str]) -> int:
         """Return the highest format level that all members support, or 0 if any is disconnected or has not reported."""
@@ -157,7 +161,11 @@ def decode_version_report(payload: bytes) -> VersionReport:
     limits = later[0] if later and type(later[0]) is bytes else None
     age, digest = _decode_pair(later[3:4]), _decode_pair(later[4:5])
     condition = (_decode_backlog(later[2:3]), SnapshotAge(*age) if age else None, digest)
-    return VersionReport(lowest, highest, level, version, limits, later[1:2] == [True], *condition)
+    return VersionReport(lowest, highest, level, version, limits, *condition)
+
+
+def _parse_release(version: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"[0-9]+", version)))
 
 
 def _decode_pair(fields: list[object]) -> tuple[int, int] | None:
@@ -167,8 +175,8 @@ def _decode_pair(fields: list[object]) -> tuple[int, int] | None:
     return None
 
 
-def _decode_backlog(fields: list[object]) -> BacklogReport | None:
+def _decode_backlog(fields: list[object]) -> BacklogReport:
     match fields:
         case [[int(percent), condition, *_]] if percent >= 0 and condition in CONDITIONS:
             return BacklogReport(percent, cast("Condition", condition))
-    return None
+    return NO_BACKLOG

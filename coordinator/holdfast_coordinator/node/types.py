@@ -227,6 +227,10 @@ class NodePort(Protocol):
         """
 
     @property
+    def is_at_served_level(self) -> bool:
+        """Whether the lock table has reached the lowest format level that this node serves. It is lower early in the replay."""
+
+    @property
     def is_full(self) -> bool:
         """Whether the node is at capacity, and refuses acquires except from tenants below their share."""
 
@@ -250,7 +254,7 @@ class NodePort(Protocol):
 
     @property
     def admin(self) -> AdminPort:
-        """The operator commands. Change the members through the methods below, which first check the format level."""
+        """The operator commands."""
 
     async def add_member(self, name: str, raft: tuple[str, int], http: str) -> None:
         """Add a node as a learner that votes once it has caught up, or raise `AdminRefused`."""

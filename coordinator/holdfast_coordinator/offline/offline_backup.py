@@ -23,8 +23,8 @@ from typing import IO, Any, Final
 import msgspec
 
 from holdfast.table.limits.definitions import Limits, hash_limits, with_former_defaults
-from holdfast_coordinator.node.compaction import LockTableReplayer, serialize_limits
 from holdfast_coordinator.offline.backups import BackupError, Progress
+from holdfast_coordinator.offline.table_replayer import LockTableReplayer
 from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION
 from holdfast_coordinator.raft.errors import (
     RESCUE_ADVICE,
@@ -45,9 +45,6 @@ from holdfast_coordinator.record_store.database import StoreDamaged
 
 BeginStep = Callable[[str], Progress]
 """A callback that receives the description of a step, and returns the callback for that step's progress."""
-
-_KEEP_HISTORY: Final = {"history": {"keeps_all": True}}
-"""The replay parameters that prune no history; a restore applies the settings of its cluster.yml."""
 
 _DAMAGED_STORE_ADVICE: Final = (
     "A backup without some done records could repeat payments, so use another node's directory or an older backup. Keep this "
@@ -177,14 +174,14 @@ def _replay(
     if directory.snapshot is not None:
         manifest, payload = attachments.split_manifest(directory.snapshot.payload)
         state = split_snapshot_payload(payload)[1]
-    replayer = LockTableReplayer(serialize_limits(limits) | _KEEP_HISTORY, state)
+    replayer = LockTableReplayer(limits, state)
     if manifest:
         _copy_store(directory, manifest, store, begin_step("copying the store"))
         replayer.open_attachments(store)
     on_progress = begin_step(f"replaying {len(directory.entries):,} log entries")
-    for done, (command, index, term) in enumerate(directory.entries, 1):
+    for done, (command, index, _) in enumerate(directory.entries, 1):
         if command[:1] == ENTRY_APPLICATION:
-            replayer.apply(index, term, command[1:])
+            replayer.apply(index, command[1:])
         on_progress(done, len(directory.entries))
     if replayer.needs_attachments:
         begin_step("updating the store")

@@ -278,7 +278,12 @@ class Engine:
             kernel.update_member_address(Member(name, address, http), epoch)
             self._scheduler.update_peer_addresses(kernel)
 
-    def on_peer_limits(self, peer: str, encoded: bytes | None) -> None:
+    def refuse_older_peer(self, peer: str, release: str) -> None:
+        """Disconnect a peer whose `release` is too old, and refuse it until it has restarted. Nothing more from it is delivered."""
+        if (network := self._resources.network) is not None:
+            network.refuse_older_peer(peer, release)
+
+    def on_peer_limits(self, peer: str, encoded: bytes) -> None:
         """Handle the initial limits that a peer reports, which a new node adopts; raise `EngineFailure` on a disk error."""
         if (limits := self._resources.limits) is not None:
             limits.on_peer_limits(peer, encoded)

@@ -97,9 +97,6 @@ class Host(Protocol):
     def has_waiting_callers(self) -> bool:
         """Whether a caller at this node waits for a log entry. If not, a follower may apply entries a few milliseconds later."""
 
-    def accepts_unstored_commits(self, peer: str) -> bool:
-        """Return whether `peer` runs a release that may be told of committed entries that this leader's disk still lacks."""
-
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return the payload of the next entry to append in `term`, or None if there is none.
 
@@ -192,9 +189,6 @@ class RepairableHost(Protocol):
         Raises:
             SnapshotError: The snapshot's files in `attachments` cannot be read. The state machine stays suspended.
         """
-
-    def can_repair_from(self, peer: str) -> bool:
-        """Return whether `peer` runs a release that can send its snapshot to repair a damaged node."""
 
     def on_attachment_damaged(self, path: str, reason: str) -> None:
         """Handle a snapshot file that failed its checksum. Call `EnginePort.report_damage` if the file is essential."""
@@ -337,7 +331,10 @@ class EnginePort(Protocol):
     ) -> None:
         """Update a peer's Raft address and client URL from revision `epoch` of cluster.yml."""
 
-    def on_peer_limits(self, peer: str, encoded: bytes | None) -> None:
+    def refuse_older_peer(self, peer: str, release: str) -> None:
+        """Disconnect a peer whose `release` is too old, and refuse it until it has restarted. Nothing more from it is delivered."""
+
+    def on_peer_limits(self, peer: str, encoded: bytes) -> None:
         """Handle the initial limits that a peer reports, which a new node adopts."""
 
     def report_damage(self, reason: str) -> None:

@@ -234,7 +234,7 @@ def _open_database(
     try:
         return rocksdict.Rdict(str(path), options, column_families=families, access_type=access)
     except Exception as error:
-        # Scratch files stay unless they may be the cause, because release 0.2.0 insists on those that it has listed.
+        # Scratch files are removed only if they may be the cause.
         if _has_cause_without_damage(error) or not (path.is_dir() and _remove_scratch_files(path)):
             raise
     return rocksdict.Rdict(str(path), options, column_families=families, access_type=access)

@@ -87,7 +87,7 @@ class Catalog(msgspec.Struct):
     evicted_wall_ms: int | None = None
     """The wall time of the newest event that the size budget removed, until that time leaves the retention."""
     gaps: list[EventGap] = []
-    """The ranges of events lost to damage. Older releases ignore this and later fields, and export from `chain_first_revision`."""
+    """The ranges of events lost to damage. The stores of the first releases lack this and later fields."""
     export_first_revision: int | None = None
     """The first revision after the newest break in the hash chain that `gaps` does not list; None means `chain_first_revision`."""
     salvaged_index: int = 0

@@ -11,7 +11,6 @@
     request_batcher.py  batching of concurrent requests into one log entry
     databases.py        shared or separate database numbers
     signals.py          waiting for a lock with BLPOP; subscriptions.py does the same for SUBSCRIBE
-    legacy_writes.py    writes while the log format is older than version 6; server.py then renews locks without a TTL
 
 Every key is a lock in the same lock table that all other clients use.
 

@@ -9,7 +9,6 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.state import State
 from holdfast_coordinator.redis.commands import command_table
@@ -55,7 +54,6 @@ _UNCHECKED_BEFORE_EXEC: Final = frozenset({b"EVAL", b"EVALSHA", b"KEYS", b"SCAN"
 """The commands that get no dry run when MULTI queues them, because they are too costly or depend on the lock table's contents."""
 
 _EMPTY_TABLE: Final = State(Limits())
-_EMPTY_TABLE.level = HIGHEST_LEVEL
 
 
 class CommandDispatcher:

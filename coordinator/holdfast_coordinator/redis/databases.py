@@ -11,11 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import SetRedisDatabases
 from holdfast.table.outcomes import Applied, Refused
 from holdfast_coordinator.node.types import Submission
-from holdfast_coordinator.redis.errors import RequestRefused
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,9 +33,6 @@ TRACKED_MAX: Final = 16
 
 IN_USE_MS: Final = 24 * 3600 * 1000
 """The cluster time for which a database number counts as in use after a request."""
-
-FIRST_REDIS_PORT_LEVEL: Final = 3
-"""A cluster below this format level has had no Redis port, so it has no lock to release."""
 
 
 class _Proposal(Submission):
@@ -76,16 +71,8 @@ class DatabaseMode:
             self._timer.cancel()
 
     def record_use(self, state: State, database: int) -> None:
-        """Note a request while databases are shared, and warn when a further number shares the keys.
-
-        Raises:
-            RequestRefused: A new cluster has not separated its databases yet.
-        """
+        """Note a request while databases are shared, and warn when a further number shares the keys."""
         last_use_ms = self._last_use_ms
-        if database and self._configured == "separate" and state.level < FIRST_REDIS_PORT_LEVEL:
-            raise RequestRefused(
-                "LOADING databases other than 0 are served once every node has joined; nothing was done"
-            )
         is_known = last_use_ms.pop(database, None) is not None
         last_use_ms[database] = state.cluster_time_ms
         if len(last_use_ms) > TRACKED_MAX:
@@ -118,7 +105,7 @@ class DatabaseMode:
     def _propose_if_due(self) -> None:
         """Propose the mode as soon as the format level allows it, ahead of any request that has seen that level."""
         node = self._node
-        if self._is_due and node.is_table_readable and node.machine.level >= REDIS_KEYS_LEVEL:
+        if self._is_due and node.is_table_readable and node.is_at_served_level:
             self._is_due = False
             node.submit_all(
                 [_Proposal(SetRedisDatabases(self._configured == "separate"), self._handle_outcome)]

@@ -22,13 +22,11 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from holdfast.protocol.problems import Problem
-from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import Barrier, Operation
-from holdfast.table.outcomes import Closed, Overloaded, Refused
+from holdfast.table.outcomes import Overloaded, Refused
 from holdfast.wire import Code
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
-from holdfast_coordinator.redis.legacy_writes import translate_transaction
 from holdfast_coordinator.redis.protocol import ErrorReply, Reply
 from holdfast_coordinator.redis.request_batcher import RequestBatcher
 from holdfast_coordinator.redis.scripts import ScriptRunner
@@ -49,20 +47,6 @@ CONFLICTS_MAX: Final = 64
 COUNTER_CONFLICTS_MAX: Final = 1_024
 """Maximum tries for a command that increments a counter: higher than for a lock, because every client that loses writes again."""
 
-_CONFLICT_CODES: Final = frozenset(
-    {
-        Code.HELD,
-        Code.NOT_HELD,
-        Code.CLOSED,
-        Code.IN_DOUBT,
-        Code.ALREADY_DONE,
-        Code.DECLINED,
-        Code.NO_SUCH_SESSION,
-        Code.SESSION_EXPIRED,
-    }
-)
-"""The error codes by which the operations of `legacy_writes` report that the table has changed."""
-
 _BARRIER: Final = Barrier()
 
 _FAILURE_TYPES: Final = (Refused, Unknown)
@@ -75,14 +59,13 @@ Command = Callable[[KeyspaceView], Reply]
 class SharedRequestServices:
     """The services shared by all Redis requests of a node.
 
-    `new_session` generates an unguessable session id, and `unix_ms` reads the wall clock.
+    `unix_ms` reads the wall clock.
     """
 
     node: NodePort
     metrics: Metrics
     rates: RateLimiter
     databases: DatabaseMode
-    new_session: Callable[[], str]
     unix_ms: Callable[[], int]
 
     def __post_init__(self) -> None:
@@ -175,8 +158,6 @@ class PendingCommands(Submission):
         """Handle the outcome of a submitted operation by replying, failing or retrying."""
         self.is_answered = True
         self._services.batcher.returning.count += 1
-        if type(outcome) is Closed and not outcome.released:
-            outcome = Refused(Code.NOT_HELD, "the lock was already released")
         if isinstance(outcome, _FAILURE_TYPES):
             self._handle_failure(outcome)
             return
@@ -190,9 +171,7 @@ class PendingCommands(Submission):
 
     def _handle_failure(self, failure: Refused | Unknown) -> None:
         code = Code.UNKNOWN_OUTCOME if isinstance(failure, Unknown) else failure.code
-        is_conflict = isinstance(failure, Refused) and (
-            code in _CONFLICT_CODES or failure.field in ("reads", "deadline_ms")
-        )
+        is_conflict = isinstance(failure, Refused) and failure.field in ("reads", "deadline_ms")
         self._record_acquire_latency(Code.HELD if is_conflict else code)
         self._conflicts += is_conflict
         may_fit_in_parts = code == Code.LIMIT_REACHED and len(self._replies) > 1
@@ -233,7 +212,7 @@ class PendingCommands(Submission):
     def _run_group(self) -> None:
         """Run as many commands as may share an operation, then submit that or a barrier, or reply."""
         state, count = self._services.node.machine.state, 1
-        if len(self._commands) > 1 and state.level >= REDIS_KEYS_LEVEL:
+        if len(self._commands) > 1:
             count = min(len(self._commands), self._group_size_max, self._group_end)
         view = KeyspaceView(state, self._caller, self._unix_ms)
         self._replies, self._log_lines, self._acquires = [], [], 0
@@ -277,19 +256,18 @@ class PendingCommands(Submission):
 
     def _build_operation(self, view: KeyspaceView) -> Operation | None:
         services = self._services
+        if not services.node.is_at_served_level and (
+            view.has_read_lock_table or view.script_operation is not None
+        ):
+            # At a lower level, the table may keep Redis locks in another form. A replaying node only has to catch up.
+            view.needs_fresh_table = True
+            raise RequestRefused(
+                "LOADING the cluster is at too low a format level (see `holdfast doctor`); nothing was done"
+            )
         if not view.state.redis.has_separate_databases and view.has_accessed_keys:
             services.databases.record_use(view.state, self._caller.database)
         transaction = view.build_transaction()
-        if transaction is None:
-            return view.script_operation
-        if view.state.level >= REDIS_KEYS_LEVEL:
-            return transaction
-        older = translate_transaction(view.state, transaction, services.new_session)
-        if older is None:
-            view.needs_fresh_table = (
-                True  # if the level is still too low then, the node refuses the transaction
-            )
-        return older or transaction
+        return view.script_operation if transaction is None else transaction
 
     def _check_rate_limits(self, names: tuple[str, ...]) -> None:
         try:

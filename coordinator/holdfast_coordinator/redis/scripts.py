@@ -10,7 +10,6 @@ from collections import OrderedDict
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import FlushRedisScripts, LoadRedisScript
 from holdfast.table.redis.redis_keys import SCRIPT_BYTES_MAX
 from holdfast.table.redis.redis_rules import hash_script
@@ -71,14 +70,12 @@ class ScriptRunner:
 
     def manage(self, view: KeyspaceView, arguments: list[bytes]) -> Reply:
         """Handle SCRIPT LOAD, SCRIPT EXISTS and SCRIPT FLUSH."""
-        is_replicated = view.state.level >= REDIS_KEYS_LEVEL
-        view.needs_fresh_table = not is_replicated  # a node that is behind may see an old level
         option = arguments[0].upper()
         match option, [each.upper() for each in arguments[1:]]:
             case b"LOAD", [_]:
                 view.require_right_on_any_key("SCRIPT LOAD", is_write=False)
                 self._compile(view, arguments[1])
-                view.script_operation = LoadRedisScript(arguments[1]) if is_replicated else None
+                view.script_operation = LoadRedisScript(arguments[1])
                 return hash_script(arguments[1]).encode()
             case b"EXISTS", [_, *_]:
                 view.needs_fresh_table = True
@@ -88,7 +85,7 @@ class ScriptRunner:
             case b"FLUSH", [] | [b"SYNC" | b"ASYNC"]:
                 view.require_right_on_any_key("SCRIPT FLUSH", is_write=True)
                 self._cache.clear()
-                view.script_operation = FlushRedisScripts() if is_replicated else None
+                view.script_operation = FlushRedisScripts()
                 return OK
         raise RequestRefused(
             f"REFUSED SCRIPT {quote_argument(option)} is not supported in this form"

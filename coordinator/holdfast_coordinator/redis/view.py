@@ -26,7 +26,6 @@ from holdfast.table.operations import (
 )
 from holdfast.table.overdue import read_occupant
 from holdfast.table.redis import redis_keys, redis_reads
-from holdfast.table.redis.redis_migration import convert_legacy_hold, is_legacy_hold
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.redis.errors import RequestRefused
 from holdfast_coordinator.redis.redisson_names import has_prefix, shorten_derived_key
@@ -320,13 +319,8 @@ class KeyspaceView:
         return KeyState(lock.value, lock.kind, deadline_ms, lock.token, ttl_ms, lock.is_new)
 
     def _check_value_size(self, value: bytes) -> None:
-        bytes_max = redis_keys.get_value_bytes_max(self.state.level)
-        if len(value) > bytes_max:
-            detail = f"the value has {len(value)} bytes; that of a lock is limited to {bytes_max}"
-            if len(value) <= redis_keys.VALUE_BYTES_MAX:
-                detail += (
-                    " until every node of the cluster runs this version; see `holdfast doctor`"
-                )
+        if len(value) > redis_keys.VALUE_BYTES_MAX:
+            detail = f"the value has {len(value)} bytes; that of a lock is limited to {redis_keys.VALUE_BYTES_MAX}"
             raise RequestRefused(f"REFUSED {detail}")
 
     def _check_new_name(self, name: bytes, key: str) -> str:
@@ -390,8 +384,6 @@ class KeyspaceView:
         record = read_occupant(state, key)
         if record is None and key not in state.queues:
             return None
-        if type(record) is Hold and is_legacy_hold(state, record):
-            record = convert_legacy_hold(state, record, key)
         if type(record) is RedisKey:
             return KeyState(record.value, record.kind, record.deadline_ms, record.token)
         token = record.token if type(record) is Hold else None

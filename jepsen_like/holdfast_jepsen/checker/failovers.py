@@ -68,7 +68,7 @@ def _find_excused_time(
 
 
 def _find_notice(leases: Sequence[Lease], *, after: int) -> float:
-    """Return the time by which a client has acted on its first renewal since `after`. Older clients do not record that."""
+    """Return the time by which a client has acted on its first renewal since `after`."""
     answers = (each.answered for each in leases if each.sent > after and each.answered)
     return min(answers, default=math.inf) + NOTICE_NS
 

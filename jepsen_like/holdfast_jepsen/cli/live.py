@@ -76,7 +76,7 @@ def add_to(commands: Any) -> None:
         "--beside",
         type=Path,
         metavar="CHECKOUT",
-        help="also run clients from this checkout of 0.5.0 or later; "
+        help="also run clients from this checkout of the previous release; "
         "needs --store and --workload lock-types, many-keys or long-lived",
     )
     live.add_argument(

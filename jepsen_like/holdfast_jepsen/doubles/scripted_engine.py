@@ -30,6 +30,7 @@ class ScriptedEngine:
         self.host = host
         self.boot_number = 1
         self.moved: dict[str, tuple[str, int]] = {}
+        self.refused: dict[str, str] = {}
         self.applied_index = 0
         self.timing = TimingStatus()
         self.backlog = BacklogStatus()
@@ -86,7 +87,11 @@ class ScriptedEngine:
         """Record a peer's new address for the test to inspect."""
         self.moved[name] = address
 
-    def on_peer_limits(self, peer: str, encoded: bytes | None) -> None:
+    def refuse_older_peer(self, peer: str, release: str) -> None:
+        """Record the refused peer's release for the test to inspect."""
+        self.refused[peer] = release
+
+    def on_peer_limits(self, peer: str, encoded: bytes) -> None:
         """Ignore a peer's initial limits, because all nodes have the same."""
 
     def request_round(self) -> None:

@@ -126,8 +126,6 @@ class History:
     transactions: list[Transaction] = field(default_factory=list)
     """The Redis transactions on several keys that took effect, or may have."""
     transactions_begun: int = 0
-    has_atomic_redis_port: bool = False
-    """Whether a listing has succeeded, which shows that the cluster is at format level 6."""
 
     def finish(self) -> None:
         """Mark all pending operations as having an unknown outcome, at the end of a run."""

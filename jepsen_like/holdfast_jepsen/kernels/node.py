@@ -219,10 +219,6 @@ class ChecksumHost:
         """Whether a caller is assumed to wait for an entry, which is so in about half of all states."""
         return self.state % 2 == 1
 
-    def accepts_unstored_commits(self, peer: str) -> bool:
-        """Return whether a peer is assumed to run this release. Each node takes its last peer for an older one."""
-        return peer not in self._config.peers[-1:]
-
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return a random payload of 4 bytes or the maximum entry size, or None if no proposal is pending."""
         if not self.proposals:

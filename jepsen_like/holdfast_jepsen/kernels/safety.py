@@ -167,7 +167,7 @@ class SafetyChecker:
             case Append():
                 if history.leaders.get(message.term) != node.name:
                     self._fail("election safety", f"sent {message} without leading that term")
-                self._check_announced_commit(peer, message)
+                self._check_announced_commit(message)
                 self._check_removal_is_withheld(peer, message)
             case Ack() if message.term < stored_term:
                 self._fail("acknowledgement", f"sent {message} in term {stored_term}")
@@ -319,11 +319,9 @@ class SafetyChecker:
             if room < 0:
                 self._fail("window", f"proposed {log} with commit index {self._commit_index}")
 
-    def _check_announced_commit(self, peer: str, append: Append) -> None:
-        """Check that an append's evidence of this node's disk is true, also as an older release would read it."""
-        is_older = not self._node.host.accepts_unstored_commits(peer)
-        is_stored = self._has_stored_committed(append.commit_index - append.unstored_commits)
-        if not is_stored or (is_older and append.unstored_commits):
+    def _check_announced_commit(self, append: Append) -> None:
+        """Check that an append's evidence of this node's disk is true."""
+        if not self._has_stored_committed(append.commit_index - append.unstored_commits):
             self._fail("durability", f"announced commit index {append.commit_index} in {append}")
         if append.commit_index > self._history.committed.index:
             self._fail("commit rule", f"announced the uncommitted entry {append.commit_index}")

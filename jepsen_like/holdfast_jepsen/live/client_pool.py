@@ -153,8 +153,7 @@ class ClientPool:
         environment = None
         if self._beside is not None and slot >= self._first_older_slot:
             prefix = older_clients.NAME_PREFIX
-            workload = older_clients.choose_workload(self._beside, template.workload)
-            template = replace(template, workload=workload, mutant="")
+            template = replace(template, mutant="")
             environment = self._older_environment
         elif slot % 3 == 0:
             template = replace(template, urls=self._urls_of_every_third)

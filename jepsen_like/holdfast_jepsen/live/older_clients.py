@@ -1,6 +1,6 @@
-"""Clients of release 0.5.0 or later, which share a store with the current clients as they do during a rollout.
+"""Clients of the previous release, which share a store with the current clients as they do during a rollout.
 
-An older client is the live worker of that release's own harness, run from a checkout. That of 0.5.0 takes only exclusive locks.
+An older client is the live worker of that release's own harness, run from a checkout.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 COUNT: Final = 2
 NAME_PREFIX: Final = "old"
-WORKLOADS: Final = {LOCK_TYPES: "several-keys", "many-keys": "many-keys", LONG_LIVED: "many-keys"}
-"""For each workload that may have older clients, the workload of 0.5.0 that takes exclusive locks on its keys."""
+WORKLOADS: Final = (LOCK_TYPES, "many-keys", LONG_LIVED)
+"""The workloads that may have older clients."""
 PACKAGES: Final = (
     "client/holdfast",
     "coordinator/holdfast_coordinator",
@@ -33,27 +33,12 @@ def build_environment(checkout: Path) -> dict[str, str]:
     for package in PACKAGES:
         if not (checkout / package).is_dir():
             raise Unavailable(
-                f"{checkout} lacks {package}; --beside needs a checkout of 0.5.0 or later"
+                f"{checkout} lacks {package}; --beside needs a checkout of the previous release"
             )
     roots = [str((checkout / package).parent) for package in PACKAGES]
     return os.environ | {"PYTHONPATH": os.pathsep.join(roots)}
 
 
-def choose_workload(checkout: Path, workload: str) -> str:
-    """Return the workload that the clients of `checkout` run beside current clients with `workload`."""
-    has_lock_types = (checkout / "jepsen_like/holdfast_jepsen/workload/lock_types.py").exists()
-    return workload if workload == LOCK_TYPES and has_lock_types else WORKLOADS[workload]
-
-
 def list_sessions(history: History) -> set[str]:
     """Return the sessions of the older clients."""
     return {each.session for each in history.operations if each.process.startswith(NAME_PREFIX)}
-
-
-def forget_observed_groups(history: History) -> None:
-    """Remove the holder from each refusal in which an older client saw a group of shared holds as one exclusive hold."""
-    sessions_of_clients = {each.session for each in history.operations}
-    for operation in history.operations:
-        is_group = any(each.session not in sessions_of_clients for each in operation.holders)
-        if is_group and operation.process.startswith(NAME_PREFIX):
-            operation.holders = ()

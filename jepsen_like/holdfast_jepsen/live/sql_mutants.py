@@ -28,7 +28,7 @@ def grant_extra_permit() -> None:
 
 
 def keep_group_deadline() -> None:
-    """Leave a group's deadline as its first member has set it, so that a writer of 0.5.0 enters beside the members."""
+    """Leave a group's deadline as its first member has set it, so that a writer which sees no members enters beside them."""
     mock.patch("holdfast.stores.sql.rows.groups.raise_deadlines").start()
 
 

@@ -62,10 +62,7 @@ class ClientSpecification:
 
     def to_json(self) -> str:
         """Return the specification as the JSON argument of the client process."""
-        fields = asdict(self)
-        if not self.mutant:
-            del fields["mutant"]  # older clients do not know the field
-        return json.dumps(fields)
+        return json.dumps(asdict(self))
 
 
 THINK_AND_WORK_MS = (5, 100)

@@ -57,7 +57,6 @@ NOT_SIMULATED_FILES: Final = frozenset(
         "storage/disk",
         "storage/writer",
         "transport/rejections",
-        "storage/journal_reader",
         "storage/verification",
     )
 )
@@ -71,7 +70,6 @@ SEVERITY: Final = {
     f"{TABLE}/rules/validation.py": 2,
     f"{RAFT}/transport/tls.py": 2,
     f"{RAFT}/transport/rejections.py": 2,
-    f"{RAFT}/storage/journal_reader.py": 2,
     f"{RAFT}/storage/verification.py": 2,
     f"{RAFT}/engine.py": 1,
     f"{RAFT}/transport/peer_network.py": 1,

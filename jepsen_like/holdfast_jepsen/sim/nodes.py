@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL, STORED_RECORDS_LEVEL
 from holdfast_coordinator.raft.membership.peers import ACCEPTED
 from holdfast_jepsen.history import History
 from holdfast_jepsen.rng import Rng
@@ -116,11 +115,9 @@ class Nodes:
         return is_stored and far.try_call(second.on_peer_accepted, one, ours, by_first)
 
     def begin_with_old_versions(self, rng: Rng) -> None:
-        """Make one or more nodes run an old version, which supports format levels up to the lowest, 7, or the second highest."""
-        old = rng.sample(self.servers, rng.between(1, len(self.servers)))
-        level = rng.choice((LOWEST_LEVEL, STORED_RECORDS_LEVEL, HIGHEST_LEVEL - 1))
-        for server in old:
-            server.install_old_version(level)
+        """Make one or more nodes run an old version, which supports format levels up to the second highest."""
+        for server in rng.sample(self.servers, rng.between(1, len(self.servers))):
+            server.install_old_version()
 
     # Disk replacement.
 

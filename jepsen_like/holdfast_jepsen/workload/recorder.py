@@ -158,8 +158,7 @@ class Recorder:
         name = body.get("request_id", body.get("token"))
         if call is ACQUIRE and name is None:
             name = object()  # Without a request id, each try is a separate operation.
-        # Below format level 8, a release that names an error is refused, and then sent without it.
-        identity = call, session, name, body.get("error")
+        identity = call, session, name
         record = self._records.get(identity)
         if record is None:
             record = self._records[identity] = _Record(self._create_operation(call, body))

@@ -45,12 +45,8 @@ if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("pexpire", KEYS[
 """
 READ_SCRIPT: Final = 'return {redis.call("get", KEYS[1]), redis.call("fence", KEYS[1])}'
 
-NO_EFFECT_ERRORS: Final = (
-    "LOADING",
-    "TRYAGAIN",
-    "REFUSED this operation is unavailable until every node",
-)
-"""The prefixes of the errors after which a request had no effect: no leader, a concurrent change, or an upgrade in progress."""
+NO_EFFECT_ERRORS: Final = ("LOADING", "TRYAGAIN")
+"""The prefixes of the errors after which a request had no effect: no leader, or a concurrent change."""
 UNKNOWN_OUTCOME_ERROR: Final = "UNKNOWN the outcome is unknown"
 LIBRARY_HOLDER_VALUE: Final = b"(held by a Holdfast client)"
 
@@ -104,9 +100,7 @@ async def _run_transaction(client: Client) -> None:
     """Run a random Lua script or MULTI/EXEC transaction, and keep it in the history unless it definitely had no effect."""
     history = client.history
     history.transactions_begun += 1
-    made, form = redis_transactions.draw(
-        client.rng, history.transactions_begun, only_listing=not history.has_atomic_redis_port
-    )
+    made, form = redis_transactions.draw(client.rng, history.transactions_begun)
     made.called = client.true_time
     history.transactions.append(made)
     try:
@@ -118,7 +112,6 @@ async def _run_transaction(client: Client) -> None:
     if replies[-1] is None:
         history.transactions.remove(made)
     else:
-        history.has_atomic_redis_port = True
         made.seen, made.returned = redis_transactions.decode(made, form, replies), client.true_time
 
 

@@ -22,10 +22,9 @@ Request = list[str | int]
 Form = Literal["script", "listing", "multi"]
 
 
-def draw(rng: Rng, number: int, *, only_listing: bool = False) -> tuple[Transaction, Form]:
+def draw(rng: Rng, number: int) -> tuple[Transaction, Form]:
     """Return a random transaction, and how to send it: as a Lua script, as one that also calls KEYS, or with MULTI/EXEC."""
     form: Form = rng.choice(("script", "script", "listing", "multi", "multi"))
-    form = "listing" if only_listing else form
     read_keys = KEYS if form == "listing" else rng.sample(KEYS, rng.between(1, 2))
     reads: Any = [(key, rng.choice(("value", "value", "ttl"))) for key in read_keys]
     actions = ("set", "set", "expire", "del")

@@ -108,7 +108,6 @@ async def test_founding_happens_once_and_a_restart_does_not_renew_its_period(new
         for setting, reason in (
             ("", "install.sh --restore FILE"),
             ("incarnation: 1", "only `holdfast restore`"),
-            ("format_level_max: 7", "remove the setting"),
             ("secret: ${THE_CLUSTER_SECRET}", "placeholder"),
         ):
             cluster.config_path.write_text(f"{text}\n{setting}\n")

@@ -109,7 +109,7 @@ async def test_redelivery_after_each_kind_of_restore_charges_nobody_twice(tmp_pa
         assert provider.charges.count(0) == 2
 
 
-async def test_verifying_function_does_not_run_on_a_level_7_backup_before_its_period_begins(
+async def test_verifying_function_looks_up_lost_work_after_the_restore_of_a_level_7_backup(
     tmp_path, new_cluster
 ):
     provider, file = OnceProvider(), tmp_path / "the.backup"
@@ -120,16 +120,10 @@ async def test_verifying_function_does_not_run_on_a_level_7_backup_before_its_pe
         arguments = ["restore", str(file), "--holds", "drop", "--config", str(config)]
         assert CliRunner().invoke(command, arguments).exit_code == 0
 
-    settings = "incarnation: 1\nformat_level_max: 7"
     async with new_cluster(
-        nodes=1, settings=settings, before_start=restore_before_start
+        nodes=1, settings="incarnation: 1", before_start=restore_before_start
     ) as cluster:
-        with pytest.raises(holdfast.Unsuitable, match="format level 8"):
-            await deliver(provider, cluster, [0])
-        await cluster.kill("n1")
-        set_option(cluster, "format_level_max", 8)
-        await cluster.start_without_waiting("n1")
-        await deliver(provider, cluster, range(2))  # arrives while the level rises
+        await deliver(provider, cluster, range(2))
         assert sorted(provider.charges) == list(range(2))
 
 

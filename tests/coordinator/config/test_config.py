@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import json
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,7 +21,6 @@ from holdfast_coordinator.config import (
     parse_address,
 )
 from holdfast_coordinator.config.certificates import CertificateFiles
-from holdfast_coordinator.node import compaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -170,13 +168,6 @@ def test_quota_settings_load_as_cluster_wide_count_limits_and_per_node_rate_limi
         quotas=(Quota(prefix="pay/", holds=5, waiters=6), Quota(owner="batch", sessions=2)),
     )
     assert loaded.rates == (TenantRateLimit("pay/", None, 7), TenantRateLimit(None, "web", 3))
-
-
-def test_limits_are_unchanged_after_serialization_for_the_snapshot_subprocess(write):
-    quotas = [{"prefix": "pay/", "holds": 5}, {"owner": "batch", "sessions": 2}]
-    limits = load(write(good() | {"quotas": quotas, "limits": {"done_max": 3}}), {}).machine_limits
-    given = json.loads(json.dumps(compaction.serialize_limits(limits)))
-    assert compaction.parse_limits(given["limits"]) == limits
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import trustme
 import yaml
 
 from holdfast.protocol.cluster.node_report import DiskSyncTimes
-from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Entry
@@ -119,7 +119,6 @@ def test_health_report_summarizes_only_the_most_recent_fsync_durations(tmp_path:
         ({"quotas": [{"prefix": "a/", "holds": 5}]}, set()),
         ({"quotas": [{"prefix": "a/", "acquires_per_second": 5}]}, {"rates"}),
         ({"timing": {"heartbeat_ms": 50}}, {"timing"}),
-        ({"format_level_max": 1}, {"format_level_max"}),
         ({"secret": "x" * 32}, set()),
         ({"snapshots": {"keep_entries": 9}}, set()),
     ],
@@ -165,12 +164,12 @@ def test_health_report_reflects_new_limits_and_secondary_secret_after_a_config_r
     assert after.settings == before.settings
 
 
-@pytest.mark.parametrize("level", [0, HIGHEST_LEVEL + 1, -1])
+@pytest.mark.parametrize("level", [0, LOWEST_SERVED_LEVEL - 1, HIGHEST_LEVEL + 1, -1])
 def test_config_rejects_a_data_format_version_outside_the_supported_range(
     tmp_path: Path, level: int
 ) -> None:
     with pytest.raises(
         config.ConfigError,
-        match=f"outside 1 to {HIGHEST_LEVEL}, the format levels that this version",
+        match=f"outside {LOWEST_SERVED_LEVEL} to {HIGHEST_LEVEL}, the format levels that this version",
     ):
         written(tmp_path, format_level_max=level)

@@ -158,7 +158,7 @@ TLS = "{certificate: c, key: k, ca: ca}"
         ("", "log: {level: debug, format: json}", ["log.format", "log.level"]),
         ("", "limits: {watchers_max: 3, done_max: 7}", ["limits.watchers_max"]),
         ("", "history: {retention_days: 1}", ["history.retention_days"]),
-        ("", f"raft_tls: {TLS}\nformat_level_max: 2", ["format_level_max", "raft_tls"]),
+        ("", f"raft_tls: {TLS}", ["raft_tls"]),
         (f"http_tls: {TLS}", "", ["http_tls"]),
         (f"http_tls: {TLS}", f"http_tls: {TLS.replace('ca}', 'other}')}", ["http_tls.ca"]),
     ],

@@ -26,9 +26,6 @@ class RecordingHost:
     has_waiting_callers: bool = False
     older_peers: tuple[str, ...] = ()
 
-    def accepts_unstored_commits(self, peer: str) -> bool:
-        return peer not in self.older_peers
-
     def next_entry_payload(self, term: int) -> bytes | None:
         self.asked_in_terms.append(term)
         return self.queue.popleft() if self.queue else None

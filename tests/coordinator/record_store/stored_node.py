@@ -75,7 +75,7 @@ class StoredNode:
             index,
             1,
             self.snapshots.new_temporary_name(index),
-            compaction.serialize_limits(self.limits),
+            {},
         )
 
     def build_snapshot(self):

@@ -48,7 +48,7 @@ class Scrubbed:
     def on_attachment_damaged(self, path, reason):
         self.found.append(path)
 
-    suspend = rebuild = can_repair_from = report_damage
+    suspend = rebuild = report_damage
 
     async def run_at(self, now):
         self.now = now

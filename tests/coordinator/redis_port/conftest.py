@@ -183,7 +183,6 @@ class Port:
             Metrics(),
             RateLimiter(rates, lambda: 0.0),
             self.databases,
-            lambda: f"{next(self._numbers):032}",
             unix_ms,
         )
 

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast.connection.error_responses import response_from_http
-from holdfast.table.formats.levels import REFUSED_ACQUIRES_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.wire import HTTP_STATUS, Code
 from holdfast_jepsen.checker.ordering import check_session_lifetimes
@@ -18,14 +17,13 @@ from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL
 
 IMPLICIT = ACQUIRE(key="k", session="s", request_id=1, ttl_ms=1000)
 OPENED = ACQUIRE(key="k", session="s", request_id=1)
-OLD = {"level": REFUSED_ACQUIRES_LEVEL - 1}
 FORGETFUL = {"ended_sessions_max": 3}
 
 
-def check(request, events, level=REFUSED_ACQUIRES_LEVEL, **limits):
+def check(request, events, **limits):
     """Return the violations after `events`: `grant` in the log, `ok` or a code for the acquire, or `cancel:CODE`."""
     log = SimpleNamespace(tokens={}, last_token=0)
-    server = SimpleNamespace(level=level, settings=SimpleNamespace(limits=Limits(**limits)))
+    server = SimpleNamespace(settings=SimpleNamespace(limits=Limits(**limits)))
     history = History([Operation("c", "acquire", ("k",), session_ref("s"), 0)])
     checker = FinalAnswerChecker(SimpleNamespace(servers=[server], invariants=log, history=history))
     checker.record_request(request)
@@ -53,9 +51,10 @@ def check(request, events, level=REFUSED_ACQUIRES_LEVEL, **limits):
         (IMPLICIT, "cancel:no_such_session grant", {}),
         (IMPLICIT, "cancel:no_such_session grant ok", FORGETFUL),
         (IMPLICIT, "grant ok grant", {}),
-        (IMPLICIT, "grant grant", OLD),
-        (OPENED, "wait_timeout grant", OLD),
-        (OPENED, "cancel:ok grant", OLD | FORGETFUL),
+        (IMPLICIT, "grant grant", {}),
+        (OPENED, "wait_timeout grant", {}),
+        (OPENED, "conflict grant", {}),
+        (OPENED, "cancel:ok grant", FORGETFUL),
     ],
 )
 def test_answer_that_was_not_final_is_a_violation(acquire, events, options):
@@ -68,11 +67,8 @@ def test_answer_that_was_not_final_is_a_violation(acquire, events, options):
         (IMPLICIT, "held held cancel:no_such_session", {}),
         (IMPLICIT, "unknown_outcome no_leader grant ok ok session_expired", {}),
         (IMPLICIT, "grant cancel:ok session_expired", {}),
-        (IMPLICIT, "held grant", OLD),
-        (IMPLICIT, "cancel:no_such_session grant", OLD),
         (IMPLICIT, "grant ok grant", FORGETFUL),
         (OPENED, "grant cancel:ok not_held", {}),
-        (OPENED, "conflict grant", OLD),
     ],
 )
 def test_final_answers_and_documented_exceptions_pass(acquire, events, options):

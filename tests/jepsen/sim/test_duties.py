@@ -51,7 +51,6 @@ def test_library_simulation_reports_long_turns_without_a_limit(monkeypatch):
 @pytest.mark.parametrize(
     ("scenario", "scripts", "owner", "method", "symptom"),
     [
-        ("mixed-releases", ("hung-sync",), Node, "accepts_unstored_commits", "for stored"),
         ("resumed-leaders", ("mass-expiry",), CleanupDriver, "schedule", "did not clean up"),
         ("backlogs", (), Node, "_exchange_reports", "still takes the condition"),
     ],

@@ -8,11 +8,9 @@ from unittest import mock
 
 import pytest
 
-from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.nemesis.schedule import DYING_DISKS
 from holdfast_jepsen.sim import reach
@@ -93,22 +91,3 @@ def test_equally_slow_disks_report_churn_if_every_slow_leader_hands_over():
     with mock.patch.object(SlowLeaderTransfer, "advance", hand_over_if_slow):
         reasons = run(0, run_options=options, fault_seconds=5.0).reasons
     assert "terms began on equally slow disks" in str(reasons)
-
-
-@pytest.mark.release
-def test_join_reports_no_leader_if_a_promoted_learner_never_hears_that_it_was_admitted():
-    promote = Membership.promote_learner_if_ready
-
-    def promote_before_admit_entry_is_stored(membership):
-        with mock.patch.object(membership._replica.journal, "durable_index", 1 << 62):
-            promote(membership)
-
-    options = RunOptions(scenario="joins")
-    with (
-        mock.patch.object(Node, "accepts_unstored_commits", return_value=False),
-        mock.patch.object(
-            Membership, "promote_learner_if_ready", promote_before_admit_entry_is_stored
-        ),
-    ):
-        reasons = (run(seed, run_options=options, fault_seconds=10.0).reasons for seed in range(3))
-        assert any("elected no leader" in str(each) for each in reasons)

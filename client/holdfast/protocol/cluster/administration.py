@@ -80,7 +80,7 @@ class LimitListView(msgspec.Struct, frozen=True):
     revision: wire.Count
     """The revision of the limits, which is 0 until the first change."""
     changeable: bool
-    """Whether the limits can be changed."""
+    """Whether the limits can be changed, which is always so."""
     limits: list[LimitView]
 
 

@@ -242,8 +242,8 @@ class LimitsView(msgspec.Struct, frozen=True):
     done_bytes_max: wire.Count
     redis_keys_max: wire.Count = 0
     redis_bytes_max: wire.Count = 0
-    changeable: bool = False
-    """Whether the format level allows changing the limits."""
+    changeable: bool = True
+    """Whether the limits can be changed, which is always so."""
 
 
 class ConfigView(msgspec.Struct, frozen=True):

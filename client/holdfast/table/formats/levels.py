@@ -51,7 +51,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 LOWEST_LEVEL: Final = 1
-"""The oldest format level that this version supports."""
+"""The first format level. Every version replays it and all later ones, because stored journals and snapshots have them."""
+
+LOWEST_SERVED_LEVEL: Final = 12
+"""The lowest format level at which a node serves clients. The previous release must support it."""
 
 HIGHEST_LEVEL: Final = 12
 """The newest format level that this version supports."""
@@ -61,9 +64,6 @@ LEVEL_MAX: Final = 100
 
 BOUNDED_REFUSALS_LEVEL: Final = 3
 """The format level from which a refusal lists a bounded number of holders."""
-
-MEMBERSHIP_CHANGES_LEVEL: Final = 4
-"""The format level from which the log and snapshots record cluster membership."""
 
 ATTEMPTS_LEVEL: Final = 5
 """The format level that adds attempts and failed holds, and lets a cancelled grant leave its keys unchanged."""
@@ -88,9 +88,6 @@ CLUSTER_ID_LEVEL: Final = 9
 
 TAKEOVER_AT_LIMIT_LEVEL: Final = 10
 """The format level from which an attempt may take over the record of its key at any limit on records."""
-
-UNSTORED_COMMITS_LEVEL: Final = 10
-"""The format level that a follower must support to be told of commits that its leader has not stored."""
 
 STRAY_CLIENTS_LEVEL: Final = 10
 """The format level from which a cluster tells a stray client from a client of a cluster that it has replaced."""
@@ -181,32 +178,27 @@ require no level. Never change a released group: append a new one. A type or fie
 
 @dataclass(frozen=True, slots=True)
 class FormatLevelRange:
-    """The inclusive range of format levels that a node supports.
+    """The inclusive range of format levels at which a node serves. It also replays all lower levels.
 
     `held` is true if the configuration caps `highest`.
     """
 
-    lowest: int = LOWEST_LEVEL
+    lowest: int = LOWEST_SERVED_LEVEL
     highest: int = HIGHEST_LEVEL
     held: bool = False
 
     def explain_unsupported(self, level: int) -> str | None:
-        """Return why a format level is unsupported, as a phrase to follow a file's name, or None if it is supported."""
-        if self.lowest <= level <= self.highest:
+        """Return why data of a format level cannot be read, as a phrase to follow a file's name, or None if it can."""
+        if level <= self.highest:
             return None
-        if level > self.highest and self.held:
+        if self.held:
             return (
                 f"has format level {level}, but format_level_max limits this node to {self.highest}; a cluster's level "
                 "cannot be lowered: remove format_level_max"
             )
-        if level > self.highest:
-            return (
-                f"has format level {level}, but this version of holdfast supports levels up to {self.highest}; start "
-                "the newer version that wrote it"
-            )
         return (
-            f"has format level {level}, but this version of holdfast supports levels from {self.lowest} on; upgrade one "
-            "version at a time, and let each take a snapshot"
+            f"has format level {level}, but this version of holdfast supports levels up to {self.highest}; start "
+            "the newer version that wrote it"
         )
 
 

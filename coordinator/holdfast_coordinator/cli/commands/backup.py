@@ -280,10 +280,9 @@ async def _confirm_backup(endpoints: str) -> None:
         try:
             await admin_api.send_to_cluster(http, admin_api.parse_node_urls(endpoints), request)
         except admin_api.AdminRequestError as error:
-            if error.code != Code.NOT_FOUND:  # older versions do not record backups
-                print_warning(
-                    f"warning: the backup is good, but `holdfast doctor` and the alert may not know of it: {error}"
-                )
+            print_warning(
+                f"warning: the backup is good, but `holdfast doctor` and the alert may not know of it: {error}"
+            )
 
 
 async def _download_backup(endpoints: str, out: IO[bytes], staged: Path) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import click
 import msgspec
@@ -37,7 +37,6 @@ from holdfast.protocol.cluster.administration import (
 )
 from holdfast.protocol.decoding import RawItems, decode_response
 from holdfast.text.escaping import escape_unprintable
-from holdfast.wire import Code
 from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
 
 _INTEGER: Final = re.compile(r"-?[0-9](?:_?[0-9]){0,18}")
@@ -84,7 +83,7 @@ def limits(context: click.Context, endpoints: str, as_json: bool) -> None:
     try:
         body = asyncio.run(_send_request(endpoints, "limits", None))
     except admin_api.AdminRequestError as error:
-        _exit_with_refusal(error)
+        fail(str(error), error.exit_code)
     print_json(body) if as_json else _print_limits(decode_response(body, LimitListView))
 
 
@@ -193,7 +192,7 @@ def _preview_or_exit(endpoints: str, body: dict[str, Any]) -> dict[str, Any]:
     try:
         return asyncio.run(_send_request(endpoints, "limits/preview", body))
     except admin_api.AdminRequestError as error:
-        _exit_with_refusal(error)
+        fail(str(error), error.exit_code)
 
 
 def _confirm_and_change(
@@ -232,7 +231,7 @@ def _confirm_and_change(
     except admin_api.AdminRequestError as error:
         if not error.may_have_acted:
             report("refused")
-            _exit_with_refusal(error)
+            fail(str(error), error.exit_code)
         report("unknown")
         fail(
             "the outcome is unknown: the limits may have changed, or may still change. Check with `holdfast limits`, or "
@@ -252,19 +251,10 @@ async def _send_request(endpoints: str, action: str, body: dict[str, Any] | None
         f"/cluster/{action}",
         body,
         is_idempotent=True,
-        failover_codes=frozenset({Code.NOT_FOUND}),
+        failover_codes=frozenset(),
     )
     async with admin_api.open_http_session(admin_api.ADMIN_TIMEOUT_SECONDS) as http:
         return await admin_api.send_to_cluster(http, urls, request)
-
-
-def _exit_with_refusal(error: admin_api.AdminRequestError) -> NoReturn:
-    if error.code == Code.NOT_FOUND:
-        fail(
-            "the nodes are too old to show or change their limits; upgrade every node (docs/operations/upgrading.md)",
-            exit_codes.FAILED,
-        )
-    fail(str(error), error.exit_code)
 
 
 def _print_limits(view: LimitListView) -> None:
@@ -282,10 +272,6 @@ def _print_limits(view: LimitListView) -> None:
             name, _format_number(value), _format_number(used), percent, escape_unprintable(note)
         )
     create_console().print(table)
-    if not view.changeable:
-        print_notice(
-            "the limits cannot be changed until the upgrade is complete; see `holdfast doctor`"
-        )
 
 
 def _print_changes(cluster: str, changes: Sequence[LimitChangeView], *, to_stderr: bool) -> None:

@@ -15,7 +15,6 @@ from aiohttp import web
 from holdfast.protocol import queries
 from holdfast.protocol.cluster.node_report import BackupSummary
 from holdfast.protocol.problems import Problem
-from holdfast.table.formats.levels import CLUSTER_ID_LEVEL
 from holdfast.table.once.succession import is_replacing_another
 from holdfast.table.operations import CloseSession, OpenSession
 from holdfast.table.outcomes import SessionOpened
@@ -81,7 +80,7 @@ class BackupHandlers:
                 # Its backup would be the newest, and so the one that an operator restores.
                 detail = f"no backup is made of a cluster that may lack the records: {CLUSTER_REPLACED_DETAIL}"
                 raise Problem(Code.CONFLICT, detail)
-            if state.cluster_id is None and state.level >= CLUSTER_ID_LEVEL:
+            if state.cluster_id is None:
                 await self._assign_cluster_id(state.limits.ttl_ms_min)
             with translate_admin_refusal():
                 head, payload = await self._context.node.admin.open_backup()

@@ -21,7 +21,6 @@ from holdfast.protocol import bodies, queries, views
 from holdfast.protocol.calls import problem_for_outcome
 from holdfast.protocol.problems import Problem, bad_request, problem_from_refusal
 from holdfast.protocol.views import ConfigReloadedView
-from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Granted, TableOutcome
@@ -96,7 +95,6 @@ class HandlerContext:
     backups: BackupMonitor = field(init=False)
     doubts: DoubtMonitor = field(init=False)
     reconcilers: ReconcilerMonitor = field(init=False)
-    _can_limits_change: bool = field(default=False, init=False)
     _configured_labels: Mapping[str, str] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
@@ -107,7 +105,6 @@ class HandlerContext:
     def follow_limits(self) -> None:
         """Refresh this context's copy of the lock table's limits. Call this method after each applied log entry."""
         state = self.node.machine.state
-        self._can_limits_change = state.level >= STORED_RECORDS_LEVEL
         if state.limits is not self.machine_limits:
             self.machine_limits = state.limits
             self.set_quota_labels(self._configured_labels)
@@ -138,11 +135,10 @@ class HandlerContext:
         For example, an acquire is granted, its response is lost, and then `ttl_ms_max` is lowered. The retry must still get the
         grant. Only the lock table can recognize a retry. It refuses a new request with the same code and field as `problem`.
         """
-        if self._can_limits_change:
-            with contextlib.suppress(Problem):  # `problem` names the range in force
-                operation = build(relax_for_retry(self.machine_limits))
-                if not isinstance(operation, Acquire) or operation.request_id is not None:
-                    return operation
+        with contextlib.suppress(Problem):  # `problem` names the range in force
+            operation = build(relax_for_retry(self.machine_limits))
+            if not isinstance(operation, Acquire) or operation.request_id is not None:
+                return operation
         raise problem
 
     async def submit(self, identity: Identity, operation: Operation, expected: type[O]) -> O:

@@ -20,7 +20,6 @@ from holdfast.protocol.cluster.administration import (
     LimitView,
 )
 from holdfast.protocol.problems import Problem, bad_request
-from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limits.definitions import LIMIT_NAMES
 from holdfast.table.limits.limit_rules import build_set_limits
 from holdfast.table.outcomes import Applied
@@ -75,8 +74,8 @@ class LimitHandlers:
             )
             for name, value in usage.list_limit_values(machine.limits).items()
         ]
-        cluster, changeable = self._context.node.status().cluster, usage.can_change_limits(machine)
-        view = LimitListView(cluster, machine.limits_revision, changeable, limits)
+        cluster = self._context.node.status().cluster
+        view = LimitListView(cluster, machine.limits_revision, changeable=True, limits=limits)
         return build_response(request, view)
 
     async def preview_change(self, request: web.Request) -> web.Response:
@@ -142,16 +141,10 @@ class LimitHandlers:
 def _check_change_is_possible(
     machine: Machine, body: ChangeLimitsBody, changes: list[LimitChangeView]
 ) -> None:
-    """Raise `Problem` if the format level is too low or the revision is outdated.
+    """Raise `Problem` if the revision is outdated.
 
     An outdated revision passes if nothing is left to change, because the request may be a retry.
     """
-    if not usage.can_change_limits(machine):
-        raise Problem(
-            Code.CONFLICT,
-            f"limits can be changed from format level {STORED_RECORDS_LEVEL}, and the cluster is at level {machine.level}; "
-            "upgrade every node and remove format_level_max from cluster.yml; see `holdfast doctor`",
-        )
     if changes and body.revision not in (None, machine.limits_revision):
         raise Problem(
             Code.CONFLICT,

@@ -88,7 +88,6 @@ def build_node_report_view(
             limits.done_bytes_max,
             limits.redis_keys_max,
             limits.redis_bytes_max,
-            usage.can_change_limits(machine),
         ),
         redis_databases=RedisDatabasesView("separate", [])
         if machine.state.redis.has_separate_databases

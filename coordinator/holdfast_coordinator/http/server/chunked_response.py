@@ -33,7 +33,7 @@ WATCHERS_PER_HEARTBEAT_PERIOD: Final = 3_000
 """The idle watches whose heartbeats take about a tenth of a node's time. A node that allows more has a longer period."""
 
 HEARTBEAT_SECONDS_MAX: Final = 10.0
-"""The longest period, which proxies and older clients expect."""
+"""The longest period, which proxies expect."""
 
 
 @dataclass(frozen=True, slots=True)

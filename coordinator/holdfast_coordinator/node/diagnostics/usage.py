@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.protocol.cluster.node_report import HistoryUsage
-from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limits.definitions import LIMIT_NAMES
 from holdfast.table.once.attempts import KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY
 
@@ -29,11 +28,6 @@ QUOTA_ORDER: Final = "order of quotas"
 
 QUOTA_KINDS: Final = ("sessions", "holds", "waiters")
 """The fields of a replicated quota that set a limit."""
-
-
-def can_change_limits(machine: Machine) -> bool:
-    """Return whether the format level allows changing the limits through the log."""
-    return machine.level >= STORED_RECORDS_LEVEL
 
 
 def format_quota_limit(kind: str, tenant: str) -> str:

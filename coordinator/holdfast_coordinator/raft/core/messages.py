@@ -79,7 +79,7 @@ class Append(msgspec.Struct, frozen=True):
     entries: tuple[tuple[int, bytes], ...]
     """The term and command of each log entry."""
     unstored_commits: int = 0
-    """The number of committed entries that the leader's own disk still lacks. Zero is not encoded, as before format level 10."""
+    """The number of committed entries that the leader's own disk still lacks. Zero is not encoded."""
 
 
 class Ack(msgspec.Struct, frozen=True):
@@ -275,9 +275,7 @@ _APPEND, _ACK, _VOTE_REQUEST, _VOTE, _TERM_NOTICE, _PRE_VOTE_REQUEST, _PRE_VOTE 
 _TIMEOUT_NOW, _LEADERSHIP_TRANSFER_REQUEST, _ADMIT_REQUEST, _ADMITTED_DIRECTORIES = 7, 8, 9, 13
 _SNAPSHOT_OFFER, _SNAPSHOT_CHUNK, _SNAPSHOT_RESPONSE = 10, 11, 12
 _MEMBERS, _CHANGE_REQUEST, _CHANGE_RESPONSE = 14, 15, 16
-"""Kinds of the membership messages, which are sent only once every node supports format level 4."""
 _REPAIR_REQUEST = 17
-"""The message kind of `RepairRequest`, which is sent only to peers that have announced support for it."""
 
 REFUSAL_CHARS_MAX = 2_000
 """Maximum length of the code or detail text in a refused membership change."""

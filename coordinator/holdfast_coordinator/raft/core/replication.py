@@ -8,7 +8,7 @@ pysyncobj decides which entries each peer needs and which are committed. This mo
   directory (D3, D20, D37).
 * A peer that lacks entries that it has acknowledged is refused, because its data directory was rolled back.
 * A quorum of followers can commit entries that the leader's disk still lacks. An append states their number, because followers keep
-  evidence of that disk (`membership.rollback`). An older release is told only of the commits that the leader has stored.
+  evidence of that disk (`membership.rollback`).
 * An entry is taken from the host in the same step that appends it (D35).
 """
 
@@ -84,8 +84,6 @@ class Replication:
         """Whether this tick must send the followers a commit index that advanced in an earlier tick."""
         self._peers_awaiting_commit: Collection[str] = ()
         """Peers at which clients wait for entries committed since the last append."""
-        self._partly_announced_index = float("inf")
-        """The commit index that a follower of an older release was told while the true one was higher."""
 
     # Appends.
 
@@ -98,7 +96,7 @@ class Replication:
             self._deferred.add(peer)
             replica.port.mark_disconnected(peer)
         sent = tuple([(term, command) for command, _, term in entries])
-        append = self._build_append(peer, message["prevLogIdx"], message["prevLogTerm"], sent)
+        append = self._build_append(message["prevLogIdx"], message["prevLogTerm"], sent)
         self._appends.append((peer, append))
         if self._probe_stamp.get(peer) == 0 and (
             append.prev_index <= replica.raft.match_index[replica.peers[peer]]
@@ -326,13 +324,11 @@ class Replication:
         self._peers_awaiting_commit = ()
 
     def _build_append(
-        self, peer: str, prev_index: int, prev_term: int, entries: tuple[tuple[int, bytes], ...]
+        self, prev_index: int, prev_term: int, entries: tuple[tuple[int, bytes], ...]
     ) -> Append:
-        """Build an append with the highest commit index that `peer` may be told."""
+        """Build an append, which also says how many committed entries this leader has not stored."""
         replica, raft = self._replica, self._replica.raft
         commit_index, durable_index = raft.commit_index, replica.journal.durable_index
-        if commit_index > durable_index and not replica.host.accepts_unstored_commits(peer):
-            commit_index = self._partly_announced_index = durable_index
         unstored, stamp = max(commit_index - durable_index, 0), replica.next_timestamp()
         return Append(raft.term, commit_index, prev_index, prev_term, stamp, entries, unstored)
 
@@ -343,7 +339,7 @@ class Replication:
         for name in sorted(self._peers_awaiting_commit):
             peer = replica.peers.get(name)
             if peer is not None and peer in raft.connected and raft.next_index[peer] == last + 1:
-                self._appends.append((name, self._build_append(name, last, last_term, ())))
+                self._appends.append((name, self._build_append(last, last_term, ())))
         self.commit_notice_deadline = replica.clock() + COMMIT_NOTICE_DELAY_SECONDS
 
     def schedule_commit_notice(self, awaited_at: Collection[str]) -> None:
@@ -360,5 +356,3 @@ class Replication:
     def update_commit_notice_due(self) -> None:
         """Decide whether this tick must send a delayed commit notification."""
         self._is_commit_notice_due = self.commit_notice_deadline <= self._replica.clock()
-        if self._partly_announced_index < self._replica.journal.durable_index:
-            self._partly_announced_index, self._is_commit_notice_due = float("inf"), True

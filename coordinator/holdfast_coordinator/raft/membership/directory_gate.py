@@ -53,7 +53,7 @@ class DirectoryIdPeerPolicy:
         """Decide whether to accept a peer's identity, and log a new refusal."""
         verdict = self._registry.check_peer(peer, theirs)
         limits = self._limits
-        if verdict.code == LIMITS_MISMATCH and limits and limits.on_other_digest(peer, theirs):
+        if verdict.code == LIMITS_MISMATCH and limits and limits.on_other_digest(theirs):
             return verdict  # the next handshake presents the peer's digest
         is_unregistered = verdict.code in (NEW_DIRECTORY, DIRECTORY_MISMATCH)
         if is_unregistered and self._registry.is_being_admitted(peer, theirs):

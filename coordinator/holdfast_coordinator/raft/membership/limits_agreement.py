@@ -10,8 +10,8 @@ quota of two, replays its journal and refuses that grant. A node with a newer sn
 * Between these two steps the node drops all Raft messages, and each step closes all connections. Log entries therefore arrive
   only from a node with the same limits, and only after they are on disk. After a crash before the first entry, it starts over.
 
-The file `limits` holds the digest, as older versions expect, and `initial-limits` the limits. The digest is written last and
-serves as their checksum.
+The file `limits` holds the digest, and `initial-limits` the limits. The digest is written last and serves as their checksum.
+Directories of the first releases have only the digest, or neither file.
 """
 
 from __future__ import annotations
@@ -77,8 +77,6 @@ class LimitsAgreement:
         self._disconnect_all = disconnect_all
         self.has_log = has_log
         """Whether this node has, or may have, received a log entry or a snapshot."""
-        self._peers_without_limits: set[str] = set()
-        """The members that could not supply their limits, because they run an older version."""
         self._digest = b""
         """The digest of the limits that the host uses."""
         self._store_and_use(host.configured if self._is_provisional else self._load())
@@ -91,27 +89,18 @@ class LimitsAgreement:
     def _is_awaiting_limits(self) -> bool:
         return self._registry.limits_digest != self._digest
 
-    def on_other_digest(self, peer: str, theirs: HandshakeIdentity) -> bool:
+    def on_other_digest(self, theirs: HandshakeIdentity) -> bool:
         """Present an authenticated member's digest from now on if this node's limits are provisional; return whether it does."""
-        if not self._is_provisional or theirs.state != MEMBER or peer in self._peers_without_limits:
+        if not self._is_provisional or theirs.state != MEMBER:
             return False
         self._present(theirs.limits)
         return True
 
-    def on_peer_limits(self, peer: str, encoded: bytes | None) -> None:
+    def on_peer_limits(self, peer: str, encoded: bytes) -> None:
         """Adopt the initial limits that a connected peer reports, if this node is waiting for them."""
         if not self._is_awaiting_limits:
             return
-        if encoded is None:
-            if peer not in self._peers_without_limits:
-                log.error(
-                    "%s has other `limits` or `quotas` than this node, and its version cannot pass them on; copy them "
-                    "into the cluster.yml of this node and restart it",
-                    peer,
-                )
-            self._peers_without_limits.add(peer)
-            self._present(self._digest)
-        elif self._host.compute_digest(encoded) == self._registry.limits_digest:
+        if self._host.compute_digest(encoded) == self._registry.limits_digest:
             self._store_and_use(encoded)
             log.info("initial_limits_adopted", extra={"peer": peer})
             self._disconnect_all()  # the peers then resend what was dropped

@@ -79,8 +79,6 @@ ROLLED_BACK = "rolled back"
 """The verdict of a node on itself: the receiver's evidence, or earlier evidence, shows that it has lost data."""
 JOINING = "not admitted yet"
 """The verdict on a directory that will be admitted without further steps by an operator."""
-OLDER_VERDICTS = {JOINING: NEW_DIRECTORY}
-"""The verdicts that an older version does not know, and what it is sent instead."""
 VERDICTS = frozenset(
     {
         ACCEPTED,

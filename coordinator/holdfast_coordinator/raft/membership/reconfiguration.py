@@ -254,9 +254,6 @@ class Membership:
         term = replica.raft.term
         match_index = replica.raft.match_index[replica.peers[name]]
         admit_index = self._find_admit_index(name)
-        if admit_index > replica.journal.durable_index:
-            # A learner of an older release cannot be told yet that its admit entry is committed.
-            return False
         current = self._catch_up_round
         if current is not None and not current.belongs_to(term, name, admit_index):
             current = None

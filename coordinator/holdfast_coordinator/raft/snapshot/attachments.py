@@ -343,7 +343,7 @@ class AttachmentReader:
 def _read_or_substitute(directory: Path, file: AttachedFile, manifest: Manifest) -> bytes:
     """Return the bytes to send for a file that RocksDB can recreate, such as CURRENT. An unreadable file yields no bytes.
 
-    Only peers on release 0.2.0 verify these files. A peer that rejects them gets a later snapshot, which has no scratch files.
+    The receiver does not verify these files. Scratch files occur only in the snapshots that release 0.2.0 has stored.
     """
     for each in manifest if file.path.endswith(POINTER_FILE) else ():
         pointer = f"{each.path.partition('/')[2]}\n".encode()

@@ -38,7 +38,7 @@ from holdfast_coordinator.raft.membership.configuration import build_snapshot_pa
 from holdfast_coordinator.raft.ports import AttachmentHost, CapturableHost, SnapshotAge
 from holdfast_coordinator.raft.snapshot.forking import ForkedProcess
 from holdfast_coordinator.raft.snapshot.install_snapshot import announce_attachments
-from holdfast_coordinator.raft.snapshot.job import JOB_VERSION, Capture, SnapshotJob
+from holdfast_coordinator.raft.snapshot.job import Capture, SnapshotJob
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotFileError, SnapshotInfo
 
 if TYPE_CHECKING:
@@ -413,7 +413,6 @@ class Compactor:
             term=self._journal[index - self._journal[0][1]][2],
             output=self._store.new_temporary_name(index),
             parameters=self._config.parameters,
-            version=JOB_VERSION,
         )
 
     def _capture(self, job: SnapshotJob) -> Capture:

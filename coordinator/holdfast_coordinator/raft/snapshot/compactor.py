@@ -33,9 +33,9 @@ import msgspec
 
 from holdfast_coordinator.process.parents import request_signal_on_parent_death
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
-from holdfast_coordinator.raft.snapshot import attachments, replay
+from holdfast_coordinator.raft.snapshot import attachments
 from holdfast_coordinator.raft.snapshot.forking import CAPTURE_DESCRIPTOR
-from holdfast_coordinator.raft.snapshot.job import REPLAY_VERSION_MAX, Capture, SnapshotJob
+from holdfast_coordinator.raft.snapshot.job import Capture, SnapshotJob
 from holdfast_coordinator.raft.snapshot.memory_limits import (
     find_memory_limits,
     prefer_as_oom_victim,
@@ -87,10 +87,7 @@ def write_capture(
         raise SnapshotError(f"no snapshot of entry {job.index} could be taken: {error}") from error
 
 
-def main(
-    write_update: UpdateWriter,
-    new_replayer: Callable[[dict[str, Any], bytes | None], replay.Replayer],
-) -> int:
+def main(write_update: UpdateWriter) -> int:
     """Run the snapshot job given on standard input. On success, exit the process directly; on failure, return the exit code."""
     _limit_own_resources()
     request_signal_on_parent_death(signal.SIGKILL)
@@ -101,12 +98,9 @@ def main(
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     files = OsDirectory(Path(job.data_dir))
     try:
-        if job.version <= REPLAY_VERSION_MAX:
-            info = replay.build_snapshot(files, job, new_replayer)
-        else:
-            with os.fdopen(CAPTURE_DESCRIPTOR, "rb") as file:
-                capture = msgspec.msgpack.decode(file.read(), type=Capture)
-            info = write_capture(files, job, capture, write_update)
+        with os.fdopen(CAPTURE_DESCRIPTOR, "rb") as file:
+            capture = msgspec.msgpack.decode(file.read(), type=Capture)
+        info = write_capture(files, job, capture, write_update)
     except (SnapshotError, MemoryError) as error:
         damaged = {"damaged": True} if isinstance(error, AttachmentsDamaged) else {}
         _print_result({"error": str(error) or "out of memory", **damaged})

@@ -11,10 +11,7 @@ import msgspec
 from holdfast_coordinator.raft.snapshot.attachments import Manifest
 
 JOB_VERSION = 3
-"""The version of the job format. An older program rejects a newer job."""
-
-REPLAY_VERSION_MAX = 2
-"""The last version whose jobs come without a `Capture`, from nodes up to release 0.4.0 (replay.py)."""
+"""The version of the job format. The snapshot program refuses any other."""
 
 
 class Capture(msgspec.Struct):
@@ -47,7 +44,7 @@ class SnapshotJob:
     output: str
     """The name of the temporary file to write the snapshot to."""
     parameters: dict[str, Any]
-    version: int = 1
+    version: int = JOB_VERSION
     """The job format version of the requesting node."""
 
     def to_json(self) -> str:
@@ -56,11 +53,11 @@ class SnapshotJob:
 
     @classmethod
     def from_json(cls, line: str) -> SnapshotJob:
-        """Parse a job from JSON, raising `ValueError` or `TypeError` if it is invalid or too new."""
-        job = cls(**json.loads(line))
-        if job.version > JOB_VERSION:
+        """Parse a job from JSON, raising `ValueError` or `TypeError` if it is invalid or of another version."""
+        fields = json.loads(line)
+        if (version := fields.get("version")) != JOB_VERSION:
             raise ValueError(
-                f"snapshot job version {job.version} is not supported: the running node is of a newer version than the "
-                "installed program; reinstall that version or restart the node"
+                f"snapshot job version {version} is not supported: the running node is of another release than the "
+                "installed program; reinstall that release or restart the node"
             )
-        return job
+        return cls(**fields)

@@ -124,13 +124,13 @@ class StoreRepair:
     def advance(self) -> None:
         """Transfer leadership if this damaged node leads, or else ask the leader for a snapshot again; called in every tick."""
         replica, now = self._replica, self._replica.clock()
-        damage, leader, host = replica.damage, replica.raft.leader, replica.host
+        damage, leader = replica.damage, replica.raft.leader
         if damage is None or now < self._request_at:
             return
         self._request_at = now + replica.config.heartbeat_s
         if replica.raft.is_leader:
             self._transfer.begin()
-        elif leader and isinstance(host, RepairableHost) and host.can_repair_from(leader):
+        elif leader:
             self._asked.add(leader)
             replica.send(leader, RepairRequest(replica.raft.term, damage.index_min))
         if self.is_waiting and now >= self._remind_at:

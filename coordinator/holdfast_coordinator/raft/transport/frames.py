@@ -33,7 +33,7 @@ HELLO_BYTES_MAX = (
 )
 KIND_RAFT, KIND_APPLICATION, KIND_VERDICT, KIND_REDIAL = 0, 1, 2, 3
 REDIAL_BODY = msgpack.packb([KIND_REDIAL])
-"""The frame body with which an acceptor asks for a new connection. An older version disconnects, and so redials as well."""
+"""The frame body with which an acceptor asks for a new connection."""
 VERDICT_SEQUENCE = 2**64 - 1
 """The sequence number reserved for the handshake's accept-or-reject frame; later frames count from 0."""
 LENGTH_PREFIX = struct.Struct("<I")

@@ -12,7 +12,7 @@ Handshake (all numbers little-endian; H is HMAC-SHA256 under the cluster secret)
     dialer   -> acceptor   hello     magic, cluster, own name, other's name, introduction, 32 random bytes
     acceptor -> dialer     hello     the same, its own random bytes, then H("acceptor", both hellos)
     dialer   -> acceptor   proof     H("dialer", both hellos)
-    each     -> other      run       if both versions know it: its run, and its evidence about the other (run_frames.py)
+    each     -> other      run       its run, and its evidence about the other (run_frames.py)
     each     -> other      verdict   whether it accepts the other's data directory (peers)
 
 The acceptor uses its primary secret. The dialer continues with whichever of its two secrets matches the acceptor's proof.
@@ -26,7 +26,7 @@ import asyncio
 import contextlib
 import hmac
 from collections import Counter
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol, cast
@@ -38,7 +38,6 @@ from holdfast_coordinator.raft.core.messages import Message
 from holdfast_coordinator.raft.membership.peers import (
     ACCEPTED,
     DIRECTORY_MISMATCH,
-    OLDER_VERDICTS,
     ROLLED_BACK,
     HandshakeIdentity,
     HandshakeVerdict,
@@ -60,7 +59,11 @@ from holdfast_coordinator.raft.transport.frames import (
     pack_frame,
     verify_frame,
 )
-from holdfast_coordinator.raft.transport.rejections import SECOND_PROCESS, TLS_HANDSHAKE_ABORTED
+from holdfast_coordinator.raft.transport.rejections import (
+    OLDER_RELEASE,
+    SECOND_PROCESS,
+    TLS_HANDSHAKE_ABORTED,
+)
 from holdfast_coordinator.raft.transport.tls import (
     ANOTHER_NODES_CERTIFICATE,
     UNEXPECTED_TLS,
@@ -205,6 +208,7 @@ class ConnectionOwner(Protocol):
     receiver: NetworkListener
     stats: TransportStats
     idle_allowance_seconds: float
+    older_runs: dict[str, bytes]
 
     def find_connection(self, peer: str) -> PeerConnection | None:
         """Return the established connection to `peer`, or None."""
@@ -259,7 +263,7 @@ class PeerConnection(asyncio.Protocol):
         self._has_keys = False
         self._peer_introduction = HandshakeIdentity()
         self._rollback_detector: RollbackDetector | None = None
-        """The rollback detector, if both sides exchange the frames of run_frames.py."""
+        """The network's rollback detector, once the exchange of the frames of run_frames.py has begun."""
         self._peer_run: RunIntroduction | None = None
         self._frames_at_contest: int | None = None
         """The number of frames received when another process was last refused in favor of this connection."""
@@ -594,26 +598,34 @@ class PeerConnection(asyncio.Protocol):
         )
         self._has_keys = True
         peer, detector = self.peer or "", self._network.rollback_detector
-        directory = self._peer_introduction.directory.hex()
-        if detector is not None and all(map(run_frames.offers_run_frames, self._hellos)):
+        if detector is None:
+            self._send_verdict(self._network.gate.check_peer(peer, self._peer_introduction))
+        elif all(map(run_frames.offers_run_frames, self._hellos)):
             self._rollback_detector = detector
+            directory = self._peer_introduction.directory.hex()
             body = run_frames.encode_introduction(detector.build_introduction(peer, directory))
             self._write(pack_frame(self._keys[0], run_frames.INTRODUCTION_SEQUENCE, body))
-        elif detector is not None and detector.is_rolled_back:
-            # An older version would take any verdict for a fault of its own.
-            self._record_rejection(ROLLED_BACK)
-            self._half_close()
-        elif detector is not None and detector.is_refused(peer, directory):
-            self._network.gate.on_refused_by_peer(peer, ROLLED_BACK)
-            self._send_verdict(HandshakeVerdict(DIRECTORY_MISMATCH))
         else:
-            verdict = self._network.gate.check_peer(peer, self._peer_introduction)
-            self._send_verdict(
-                replace(verdict, code=OLDER_VERDICTS.get(verdict.code, verdict.code))
-            )
+            self._end_handshake_with_older_release()
+
+    def _end_handshake_with_older_release(self) -> None:
+        """Refuse an older release without a verdict, because it knows none for this case."""
+        self._record_rejection(OLDER_RELEASE)
+        self._half_close()
+
+    def refuse_older_release(self, release: str) -> None:
+        """Close this established connection, and remember the peer's process, whose next handshakes then fail."""
+        if self._peer_run is not None:
+            self._network.older_runs[self.peer or ""] = self._peer_run.run_id
+        self.was_refused, self.close_reason = True, OLDER_RELEASE
+        self._record_rejection(OLDER_RELEASE, release)
+        self.close()
 
     def _on_run_introduction(self, detector: RollbackDetector, theirs: RunIntroduction) -> None:
         self._peer_run, peer = theirs, self.peer or ""
+        if self._network.older_runs.get(peer) == theirs.run_id:
+            self._end_handshake_with_older_release()
+            return
         detector.check_self(peer, theirs)
         established = self._network.find_connection(peer)
         if detector.is_rolled_back:

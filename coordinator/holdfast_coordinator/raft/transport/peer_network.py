@@ -102,6 +102,8 @@ class PeerNetwork:
         self.receiver = receiver
         self.idle_allowance_seconds = 0.0
         """The time added to the idle timeout while slow disks keep healthy peers silent."""
+        self.older_runs: dict[str, bytes] = {}
+        """For each peer, the id of the last of its processes that has reported too old a release."""
         self._rejections = RejectionLog(config.node)
         self.stats = TransportStats(rejected=self._rejections.counts)
         self._rng = rng
@@ -244,6 +246,12 @@ class PeerNetwork:
         connection = self._connections.get(peer)
         if connection is not None:
             connection.close()
+
+    def refuse_older_peer(self, peer: str, release: str) -> None:
+        """Close the connection to a peer whose `release` is too old, and refuse it until it has restarted."""
+        connection = self._connections.get(peer)
+        if connection is not None:
+            connection.refuse_older_release(release)
 
     def find_connection(self, peer: str) -> PeerConnection | None:
         """Return the established connection to `peer`, or None."""

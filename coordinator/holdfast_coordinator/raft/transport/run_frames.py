@@ -1,8 +1,7 @@
 """The frames with which nodes detect a rolled-back data directory (membership/rollback.py).
 
-An older version would disconnect on these frames, and its hello has no spare field. A node therefore offers them by starting its
-nonce with a marker, which an older version takes for random bytes and which the handshake authenticates. They are sent only if
-both sides made the offer. A later version may append fields to either frame.
+A node offers them by starting its nonce with a marker, which the handshake authenticates. A peer without the marker runs one of
+the first releases, and is refused. A later version may append fields to either frame.
 """
 
 from __future__ import annotations

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.redis import redis_keys
 from holdfast_coordinator.redis.commands.arguments import parse_integer, syntax_error
 from holdfast_coordinator.redis.commands.values import type_of_key
@@ -78,11 +77,6 @@ class _Listing:
     """The names that one KEYS or SCAN has found, and the work that it has done."""
 
     def __init__(self, view: KeyspaceView, pattern: bytes) -> None:
-        if view.state.level < REDIS_KEYS_LEVEL:
-            view.needs_fresh_table = True
-            raise RequestRefused(
-                "REFUSED this operation is unavailable until every node of the cluster runs this version; see `holdfast doctor`"
-            )
         view.charge(WORK_PER_CANDIDATE * len(pattern) + 1_000 * pattern.count(b"["))
         self._view, self._glob = view, GlobPattern(pattern)
         view.record_listing(self._glob.prefix)

@@ -1,8 +1,7 @@
 """The fault `force`: an operator force-releases random holds in a store.
 
-A request names one token, but may end more holds: all readers of the key, or the whole session of a client of 0.5.0. Which holds
-these are is known only from the clients' histories, so the forces are added to the history after the run. Any other hold that a
-force ends is a violation.
+A request names one token, but may end more holds: all readers of the key. Which holds these are is known only from the clients'
+histories, so the forces are added to the history after the run. Any other hold that a force ends is a violation.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.base import session_ref
 from holdfast.wire import Code
 from holdfast_jepsen.history import Operation
-from holdfast_jepsen.live import older_clients
 from holdfast_jepsen.raw_calls import raw_call
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
@@ -98,7 +96,6 @@ class Operator:
 
 def add_to_history(history: History, forces: list[Force]) -> None:
     """Add an operation for each hold that one of `forces` has ended, or may have ended."""
-    older_sessions = older_clients.list_sessions(history)
     grants = {each.token: each for each in history.grants()}
     added = []
     for force in forces:
@@ -106,9 +103,6 @@ def add_to_history(history: History, forces: list[Force]) -> None:
         [seen] = asked.holders
         possible = replace(asked, holders=(), result="unknown", returned=None)
         tokens = {asked.token}
-        if asked.session in older_sessions:
-            added.append(replace(possible, kind="end", keys=(), token=0))
-            tokens |= {token for token, each in grants.items() if each.session == asked.session}
         if seen.shared and not seen.limit:
             tokens |= set(force.released) or _find_fellow_readers(history, asked)
         for token in sorted(tokens):

@@ -8,12 +8,12 @@ from typing import Final
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.hedging import HedgePolicy
 from holdfast_coordinator.node.leader_loss import LeaderLoss
-from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
 from holdfast_coordinator.stalls.detector import StallDetector
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.nemesis.schedule import MOVE
 
 
@@ -27,6 +27,9 @@ def _configured_quorum_check(timeouts: AdaptiveTimeouts) -> float:
 
 
 _NO_HEDGING: Final = (HedgePolicy, "try_hedge", lambda *_: False)
+_STORED_COMMITS_ONLY: Final = Edit(
+    "= raft.commit_index,", "= min(raft.commit_index, replica.journal.durable_index),"
+)
 _RING: Final = (Endpoints, "next_after", _next_in_ring)
 
 _mutant = partial(Mutant, weakens="outages")
@@ -42,7 +45,8 @@ OUTAGE_MUTANTS: Final = (
     _mutant("slow-leader-stays", "a leader with a slow disk keeps leading",
             (SlowLeaderTransfer, "advance", lambda _: None), kinds=("slow-leader-disk",)),
     _mutant("commits-capped", "a leader with a dying disk keeps leading, and announces only the commits that it has stored",
-            (SlowLeaderTransfer, "advance", lambda _: None), (Node, "accepts_unstored_commits", lambda *_: False),
+            (SlowLeaderTransfer, "advance", lambda _: None),
+            (Replication, "_build_append", _STORED_COMMITS_ONLY),
             kinds=("dying-leader-disk",)),
     _mutant("fixed-timeouts", "election timeouts do not back off when all disks are slow",
             (Kernel, "_on_written", lambda *_: None), (Kernel, "_on_late_ack", lambda *_: None),

@@ -3,14 +3,14 @@
 * A candidate is a voter, and has the pre-votes of a quorum or has received `TimeoutNow` from the leader of the previous term.
 * A node votes only for a candidate whose log is at least as up to date as its own.
 * A leader sends `TimeoutNow` only to a voter that has the leader's whole log.
-* A leader tells an older release of no commit that its own disk lacks, and tells a newer one how many commits it lacks.
+* A leader tells its followers how many commits its own disk lacks.
 
 Breaking one of these rules only rarely loses an entry or deposes a leader, so checking them directly finds a bug much sooner.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.core.messages import Append, PreVote, TimeoutNow, Vote, VoteRequest
 
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.storage.journal import Journal
     from holdfast_jepsen.sim.nodes import Nodes
-
-UNSTORED_COMMITS_LEVEL: Final = 10
 
 
 class ElectionChecker:
@@ -60,9 +58,7 @@ class ElectionChecker:
                 self._check_vote(name, log, peer, message.term)
 
     def _check_announced_commit(self, leader: str, log: Journal, peer: str, append: Append) -> None:
-        receiver = self._cluster.gateway.servers[peer]
-        is_old = receiver.level and receiver.levels.highest < UNSTORED_COMMITS_LEVEL
-        stored = append.commit_index - (0 if is_old else append.unstored_commits)
+        stored = append.commit_index - append.unstored_commits
         if stored > log.durable_index:
             self._report(f"{leader} lets {peer} take entry {stored} for stored on its disk")
 

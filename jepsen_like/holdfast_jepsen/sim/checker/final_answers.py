@@ -3,11 +3,8 @@
 * A refused acquire is never granted, and all its refusals have the same code.
 * An acquire is granted at most once. It is not granted after its cancellation, or after an answer which says that it is over.
 
-The grants are those of the log, so a grant counts even if nobody hears of it. The product makes two exceptions:
-
-* Below `REFUSED_ACQUIRES_LEVEL`, the cluster does not remember the refusal or cancellation of an acquire with an implicit session.
-  It may also refuse any acquire for its format level, and grant another copy after the upgrade.
-* Once the cluster has forgotten an ended session (`ended_sessions_max`), a late copy can create that session again.
+The grants are those of the log, so a grant counts even if nobody hears of it. The product makes one exception: once the
+cluster has forgotten an ended session (`ended_sessions_max`), a late copy can create that session again.
 """
 
 from __future__ import annotations
@@ -17,9 +14,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table.formats.levels import REFUSED_ACQUIRES_LEVEL
 from holdfast_jepsen.sim.checker.reused_sessions import (
-    allow_unreported_grants,
     excuse_reuse,
     may_forget_sessions,
 )
@@ -46,8 +41,6 @@ class _Acquire:
     """An acquire with the final answers to all its copies."""
 
     request: Any
-    is_before_upgrade: bool
-    """Whether its first copy was sent below `REFUSED_ACQUIRES_LEVEL`."""
     tokens: set[int] = field(default_factory=set)
     refusals: set[str] = field(default_factory=set)
     token_max: float = math.inf
@@ -76,15 +69,13 @@ class FinalAnswerChecker:
         self._acquires: dict[Any, dict[Any, _Acquire]] = {}
         """The acquires by session and request id."""
         self._openings: Counter[Any] = Counter()
-        self._level = 0
 
     def record_request(self, request: Any) -> None:
         """Record that a worker is sending a copy of `request`."""
         if type(request) is OPEN:
             self._openings[request.session] += 1
         elif type(request) is ACQUIRE:
-            self._level = max(self._level, *(each.level for each in self._cluster.servers))
-            acquire = _Acquire(request, self._level < REFUSED_ACQUIRES_LEVEL)
+            acquire = _Acquire(request)
             self._acquires.setdefault(request.session, {}).setdefault(request.request_id, acquire)
 
     def record_response(self, request: Any, response: Response) -> None:
@@ -100,8 +91,7 @@ class FinalAnswerChecker:
     def _record_cancellation(self, acquire: _Acquire, code: str | None) -> None:
         if code is None or code in ENDED_CODES:
             acquire.is_cancelled = True
-            if not (code == "no_such_session" and acquire.is_before_upgrade):
-                self._record_end(acquire)
+            self._record_end(acquire)
 
     def _record_answer(self, acquire: _Acquire, response: Response) -> None:
         code = response.code
@@ -109,7 +99,7 @@ class FinalAnswerChecker:
             acquire.tokens.add(response.body["token"])
         elif code in ENDED_CODES or response.body.get("field") == "request_id":  # or is settled
             self._record_end(acquire)
-        elif not (acquire.is_before_upgrade and (acquire.is_implicit or code == "conflict")):
+        else:
             acquire.refusals.add(code)
             self._record_end(acquire)
 
@@ -117,7 +107,7 @@ class FinalAnswerChecker:
         acquire.token_max = min(acquire.token_max, self._cluster.invariants.last_token)
 
     def check(self) -> list[str]:
-        """Return the violations of a finished run, and tell the history about the grants that the two exceptions allow."""
+        """Return the violations of a finished run, and tell the history about the grants that the exception allows."""
         grants: dict[str, dict[int, tuple[str, ...]]] = {}
         for token, (session, keys) in self._cluster.invariants.tokens.items():
             grants.setdefault(session, {})[token] = keys
@@ -131,8 +121,6 @@ class FinalAnswerChecker:
                 excuse_reuse(self._cluster.history, session, granted)
             else:
                 found += violations
-            if any(each.is_before_upgrade for each in acquires):
-                allow_unreported_grants(self._cluster.history, session, granted)
         return found
 
     def _may_be_reused(self, acquires: list[_Acquire], granted: dict[int, Any]) -> bool:

@@ -33,10 +33,10 @@ def excuse_reuse(history: History, session: str, granted: Mapping[int, tuple[str
     """Drop the session's leases, which the history cannot tell apart, and let it explain the keys `granted` with each token."""
     ref = session_ref(session)
     history.leases[:] = [each for each in history.leases if each.session != ref]
-    allow_unreported_grants(history, session, granted)
+    _allow_unreported_grants(history, session, granted)
 
 
-def allow_unreported_grants(
+def _allow_unreported_grants(
     history: History, session: str, granted: Mapping[int, tuple[str, ...]]
 ) -> None:
     """Add an acquire with an unknown outcome for each grant that no worker has received, if the session has asked for its keys."""

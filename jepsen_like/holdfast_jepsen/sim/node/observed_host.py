@@ -58,12 +58,10 @@ class ObservedHost:
         """The index of the entry that the node has partly applied, or 0."""
         node.hooks = NodeHooks(on_outcomes=self._check_outcomes)
         self.next_entry_payload = node.next_entry_payload
-        self.accepts_unstored_commits = node.accepts_unstored_commits
         self.on_message = node.on_message
         self.on_peer_connected = node.on_peer_connected
         self.on_leader_change = node.on_leader_change
         self.suspend = node.suspend
-        self.can_repair_from = node.can_repair_from
         self.on_attachment_damaged = node.on_attachment_damaged
         self.wait_between_entries = node.wait_between_entries
 

@@ -1,8 +1,6 @@
 """An adapter that serves Redis requests on a simulated node, without a socket.
 
-The product's Redis-compatible server (`holdfast_coordinator.redis`) parses and handles every request. There is one difference:
-while the cluster's data format version (format level) is below 6, a lock's session is named after the lock's value, where a real
-node draws a random id. The harness therefore knows a lock's owner even if the response is lost.
+The product's Redis-compatible server (`holdfast_coordinator.redis`) parses and handles every request.
 """
 
 from __future__ import annotations
@@ -14,21 +12,16 @@ from typing import TYPE_CHECKING, Any, cast
 from holdfast_coordinator.redis.connection import CommandDispatcher
 from holdfast_coordinator.redis.databases import DatabaseMode
 from holdfast_coordinator.redis.handshake import ClientConnectionState
-from holdfast_coordinator.redis.protocol import RequestReader
 from holdfast_coordinator.redis.requests import SharedRequestServices
 from holdfast_coordinator.redis.scripts import ScriptRunner
 from holdfast_coordinator.redis.stream import RedisConnectionProtocol
 from holdfast_jepsen.workload.redis_port import RedisErrorReply
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from holdfast_coordinator.node.node import Node
 
 REQUEST_PREFIX: bytes = b"*"
 """The first byte of a Redis request, which distinguishes it from JSON and from stream frames."""
-SET_VALUE_INDEX = 2
-"""The position of the value in a SET command, the only command that creates a session."""
 
 
 def encode_command(words: list[bytes]) -> bytes:
@@ -61,14 +54,12 @@ _SCRIPTS = ScriptRunner()
 """Shared by all simulated nodes, since starting Lua takes longer than a request. Clients send only EVAL."""
 
 
-def create_services(
-    node: Node, new_session: Callable[[], str], unix_ms: int = 0
-) -> SharedRequestServices:
+def create_services(node: Node, unix_ms: int = 0) -> SharedRequestServices:
     """Create the services that the Redis connections of a node share, without metrics or rate limits."""
     metrics: Any = SimpleNamespace(now=lambda: 0.0, observe_acquire=lambda outcome, seconds: None)
     no_rates: Any = None
     services = SharedRequestServices(
-        node, metrics, no_rates, DatabaseMode(node, None), new_session, lambda: unix_ms
+        node, metrics, no_rates, DatabaseMode(node, None), lambda: unix_ms
     )
     services.scripts = _SCRIPTS
     return services
@@ -91,10 +82,7 @@ def open_connection(services: SharedRequestServices, socket: Any) -> RedisConnec
 
 async def serve_requests(node: Node, requests: bytes) -> bytes:
     """Run RESP-encoded commands on a new connection to a node's Redis-compatible server, and return the encoded replies."""
-    reader = RequestReader()
-    reader.feed(requests)
-    words = reader.next() or []
-    services = create_services(node, lambda: str(words[SET_VALUE_INDEX], "ascii"))
+    services = create_services(node)
     socket = _CollectingSocket()
     stream = open_connection(services, socket)
     stream.data_received(requests)

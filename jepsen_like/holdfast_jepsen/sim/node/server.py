@@ -12,10 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgpack
-
 from holdfast.protocol.problems import Problem
-from holdfast.table.formats.levels import LOWEST_LEVEL, SUPPORTED_LEVELS, FormatLevelRange
+from holdfast.table.formats.levels import HIGHEST_LEVEL, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Acquire
 from holdfast_coordinator.node.node import Node
@@ -51,6 +49,8 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.stores import StoreSettings
 
 
+SIMULATED_LEVELS = FormatLevelRange(lowest=HIGHEST_LEVEL - 1)
+"""The levels that a simulated node serves. They include the second highest, so that a rolling upgrade always raises the level."""
 DATA_DIR = Path("/simulated")
 PYSYNCOBJ_META_FILE = "journal.meta"
 """The file that unmodified pysyncobj renames without a sync. That baseline is judged only by its clients."""
@@ -131,12 +131,6 @@ class OlderCopy:
     """Whether a node that runs on the copy has recorded that it is rolled back."""
 
 
-def _shorten_version_reports(tracker: Any) -> None:
-    """Omit the fields that older releases do not send: the snapshot's age and the digest, and in the oldest also the backlog."""
-    encode, count = tracker.encode_report, 7 if tracker.supported.highest == LOWEST_LEVEL else 8
-    tracker.encode_report = lambda *args: msgpack.packb(msgpack.unpackb(encode(*args))[:count])
-
-
 class Server:
     """A simulated machine that runs one node process at a time, with methods to inject faults into it."""
 
@@ -154,7 +148,7 @@ class Server:
     ) -> None:
         self.name = name
         self.peers = tuple(other for other in names if other != name)
-        self.levels = SUPPORTED_LEVELS
+        self.levels = SIMULATED_LEVELS
         """The format levels supported by the installed version, which runs now or at the next start."""
         self._names = names
         self.world = world
@@ -233,7 +227,7 @@ class Server:
     @property
     def runs_old_version(self) -> bool:
         """Return whether the installed Holdfast version is an older one, which does not support the newest data format."""
-        return self.levels != SUPPORTED_LEVELS
+        return self.levels != SIMULATED_LEVELS
 
     @property
     def level(self) -> int:
@@ -247,13 +241,13 @@ class Server:
             return 0
         return len(self.node._batcher._queue)
 
-    def install_old_version(self, level: int) -> None:
-        """Simulate an older Holdfast release that supports data format versions only up to `level`, until `upgrade` is called."""
-        self.levels = FormatLevelRange(LOWEST_LEVEL, level)
+    def install_old_version(self, level: int = SIMULATED_LEVELS.lowest) -> None:
+        """Simulate the previous release, which supports format levels only up to `level`, until `upgrade` is called."""
+        self.levels = FormatLevelRange(SIMULATED_LEVELS.lowest, max(level, SIMULATED_LEVELS.lowest))
 
     def upgrade(self) -> None:
         """Install the current version and kill the process, so that the next start runs it."""
-        self.levels = SUPPORTED_LEVELS
+        self.levels = SIMULATED_LEVELS
         self.kill()
 
     # Clock.
@@ -413,8 +407,6 @@ class Server:
             steps_per_turn=self.settings.steps_per_turn,
             session_ref_key=SESSION_REF_KEY,
         )
-        if self.runs_old_version:
-            _shorten_version_reports(self.node._levels)
         self.http_adapter = HttpAdapter(self.node, self.settings.limits)
         try:
             self.node.start().send(None)

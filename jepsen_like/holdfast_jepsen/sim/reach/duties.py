@@ -1,4 +1,4 @@
-"""Coverage counters for what a node owes to peers of older releases and to its own memory, and the presets that provoke it."""
+"""Coverage counters for what a node owes to its peers and to its own memory, and the presets that provoke it."""
 
 from __future__ import annotations
 
@@ -7,12 +7,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.node.cleanup_driver import CleanupDriver
-from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.throttle import Throttle
 from holdfast_coordinator.raft.core.follower import Follower
 from holdfast_jepsen.nemesis import generators, schedule
 from holdfast_jepsen.sim.checker.backlog import URGENT_PERCENT, BacklogChecker
-from holdfast_jepsen.sim.checker.elections import UNSTORED_COMMITS_LEVEL
 from holdfast_jepsen.sim.library.batches import run_batch
 from holdfast_jepsen.sim.library.store import check_runs
 from holdfast_jepsen.sim.nemesis.machines import STORE_STALL
@@ -36,7 +34,7 @@ _STORES: Final = storage.SCENARIOS["store-generations"]
 
 def _start_with_old_releases(cluster: Cluster, rng: Rng) -> None:
     for server in rng.sample(cluster.servers, 2):
-        server.install_old_version(UNSTORED_COMMITS_LEVEL - 1)
+        server.install_old_version()
     _SLOW_LEADERS.on_start(cluster, rng)
 
 
@@ -53,8 +51,6 @@ def _start_mass_expiries(cluster: Cluster, rng: Rng) -> None:
 
 
 PROBES: Final[tuple[Probe, ...]] = (
-    Probe("a leader withholds a commit from an older release", Node, "accepts_unstored_commits",
-          after=lambda accepts, node, peer: not accepts and node._levels.get_report(peer)),
     Probe("new work is delayed", Throttle, "delay"),
     Probe("a paused node drops entries", Follower, "on_append",
           before=lambda follower, _, append: append.entries and follower._replica.config.node in follower._replica.paused),

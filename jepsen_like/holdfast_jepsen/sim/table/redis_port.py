@@ -104,9 +104,7 @@ class _Run:
     def _start(self) -> None:
         rng, databases = self.rng, self.rng.choice(((0,), (1,), (0, 1), (0, 1, 1, 2)))
         nodes = [LaggingNode(name, self.log, rng, rng.choice((0, 0.05))) for name in ("n1", "n2")]
-        services = [
-            redis_adapter.create_services(cast("Any", node), str, UNIX_MS) for node in nodes
-        ]
+        services = [redis_adapter.create_services(cast("Any", node), UNIX_MS) for node in nodes]
         for number in range(rng.between(2, 6)):
             _Client(self, number, rng.choice(databases), nodes[number % 2], services[number % 2])
         self._tick()

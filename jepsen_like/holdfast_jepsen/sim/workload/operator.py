@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.table.formats.levels import CONDITIONAL_RESOLVE_LEVEL, PENDING_CONDITION_LEVEL
+from holdfast.table.formats.levels import PENDING_CONDITION_LEVEL
 from holdfast.table.once.resolution import classify_pending
 from holdfast.table.operations import ForceRelease, Resolve, ResolveDone, ResolveIfUnchanged
 from holdfast.table.outcomes import ForceReleased, Refused
@@ -121,10 +121,9 @@ class Operator:
         """Send `request` as the command does: with what was seen, as far as the cluster's format level allows it."""
         assert server.node is not None
         machine = server.node.machine
-        operation: Request = request
         if machine.level >= PENDING_CONDITION_LEVEL and not seen.note:
             operation = ResolveIfUnchanged(request, "", classify_pending(machine.state, seen))
-        elif machine.level >= CONDITIONAL_RESOLVE_LEVEL:
+        else:
             operation = ResolveIfUnchanged(request, seen.note or "")
         self._send(server, operation, None)
 

@@ -64,7 +64,6 @@ RETRYABLE_ERRORS: Final = (
     holdfast.Unreachable,
     holdfast.UnknownOutcome,
     holdfast.Refused,
-    holdfast.Unsuitable,  # until the cluster has reached the format level
 )
 """Errors after which the queue redelivers the message. Any other error fails the run."""
 STALL_LEASES: Final = 2

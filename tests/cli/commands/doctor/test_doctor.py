@@ -652,13 +652,6 @@ def test_doctor_warns_of_a_nearly_full_limit_using_the_node_with_the_highest_app
     )
 
 
-def test_different_limits_are_reported_before_the_log_has_replicated_any() -> None:
-    reports = {name: {"limits__changeable": False} for name in NAMES}
-    (found,) = wrong(look(**reports | {"n2": reports["n2"] | {"settings__limits": "bb"}}))
-    assert (found.check, found.severity) == ("settings", "bad")
-    assert "n1, n3: aa; n2: bb" in found.seen
-
-
 def usage_and_config(*usage: tuple[str, str, int, int], **config: Any) -> dict[str, Any]:
     """Return the `usage` and `config` fields of a report."""
     names = ("limit", "kind", "used", "maximum")

@@ -133,20 +133,6 @@ async def test_limit_change_is_validated_like_cluster_yml(
     assert node.submitted == []
 
 
-async def test_limits_cannot_be_changed_while_cluster_format_version_is_below_7(
-    caller: Any, node: Any
-) -> None:
-    async def barrier() -> None:
-        """Return immediately, without appending the log entry that would raise the format level."""
-
-    node.barrier = barrier
-    assert (await caller.get(LIMITS)).body["changeable"] is False
-    for path in (PREVIEW, LIMITS):
-        refused = await caller.post(path, {"revision": 0, "limits": {"done_max": 7}})
-        assert refused.code == "conflict"
-        assert "from format level 7, and the cluster is at level 1" in refused.body["detail"]
-
-
 @pytest.mark.parametrize(
     ("answers", "outcome"),
     [

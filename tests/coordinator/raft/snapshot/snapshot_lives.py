@@ -13,9 +13,10 @@ import msgpack
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import Message, decode, encode
+from holdfast_coordinator.raft.membership.configuration import build_snapshot_payload
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, trim_journal
-from holdfast_coordinator.raft.snapshot.job import SnapshotJob
-from holdfast_coordinator.raft.snapshot.replay import build_snapshot
+from holdfast_coordinator.raft.snapshot.compactor import write_capture
+from holdfast_coordinator.raft.snapshot.job import Capture, SnapshotJob
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -70,15 +71,6 @@ class ListHost:
     def on_message(self, peer: str, payload: bytes) -> None: ...
     def on_peer_connected(self, peer: str) -> None: ...
     def on_leader_change(self, leader: str | None, term: int) -> None: ...
-
-
-def replayer(_parameters: dict[str, Any], payload: bytes | None) -> ListHost:
-    """Create the `ListHost` on which a compactor replays the journal, starting from the snapshot `payload` if given."""
-    host = ListHost()
-    if payload is not None:
-        for _ in host.load_snapshot(0, 0, payload):
-            pass
-    return host
 
 
 class Life:
@@ -141,7 +133,7 @@ class Life:
             self.kernel.sync_and_send(lambda _peer, _messages: None)
 
     def job(self, output: str | None = None) -> SnapshotJob:
-        index = min(self.kernel.applied_index, self.journal.durable_index)
+        index = self.kernel.applied_index
         newest = self.store.newest
         return SnapshotJob(
             data_dir=str(PATH),
@@ -154,10 +146,14 @@ class Life:
             parameters={},
         )
 
+    def capture(self) -> Capture:
+        members = self.kernel.configuration if self.kernel.configuration.index else None
+        return Capture(build_snapshot_payload(members, self.host.snapshot()), (), None)
+
     def take_snapshot(self, keep: int = KEEP) -> SnapshotInfo:
-        """Take a snapshot in this process, by replaying the journal, and commit it as a node does."""
+        """Take a snapshot in this process, and commit it as a node does."""
         job = self.job()
-        info = build_snapshot(self.directory.files, job, replayer)
+        info = write_capture(self.directory.files, job, self.capture(), None)
         self.commit_temporary(job, info, keep)
         return info
 

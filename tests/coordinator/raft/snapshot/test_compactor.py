@@ -14,15 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from snapshot_lives import Life, ListHost, MemoryDisk, Nodes, replayer
+from snapshot_lives import Life, ListHost, MemoryDisk, Nodes
 
-from holdfast.table.limits.definitions import Limits
-from holdfast.table.machine import Machine
-from holdfast.table.operations import Acquire, Entry, Origin, Release
-from holdfast_coordinator.node import compaction as machine_compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.core.messages import encode_admit_entry
-from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot import forking
 from holdfast_coordinator.raft.snapshot.compaction import (
     CompactionConfig,
@@ -32,21 +26,13 @@ from holdfast_coordinator.raft.snapshot.compaction import (
 from holdfast_coordinator.raft.snapshot.compactor import EXIT_PARENT_GONE
 from holdfast_coordinator.raft.snapshot.job import SnapshotJob
 from holdfast_coordinator.raft.snapshot.memory_limits import MemoryLimit
-from holdfast_coordinator.raft.snapshot.replay import build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
 from holdfast_coordinator.raft.snapshot.snapshots import (
-    SnapshotInfo,
     SnapshotStore,
     compute_snapshot_info,
 )
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.storage.journal_reader import (
-    EntriesUnavailable,
-    read_committed_entries,
-)
-from holdfast_jepsen.doubles.entries import encode_entry
-from holdfast_jepsen.doubles.memory_disk import DiskOperation
 from holdfast_jepsen.doubles.raft_driver import VirtualClock
 from kit.waiting import until
 
@@ -55,7 +41,7 @@ pytestmark = pytest.mark.slow
 OWN = b"\x10"
 
 
-# What is replayed.
+# What is written.
 
 
 def test_compactor_snapshot_matches_node_state() -> None:
@@ -65,138 +51,6 @@ def test_compactor_snapshot_matches_node_state() -> None:
         info = life.take_snapshot()
         assert life.store.load(info.index)[1] == life.host.snapshot()
         assert life.journal[0][1] == info.index - 2
-
-
-def test_compactor_snapshot_restores_a_lock_table_identical_to_the_live_one(tmp_path: Path) -> None:
-    limits = Limits(ttl_ms_min=1, waiters_per_key_max=3)
-    machine = Machine(limits)
-    directory = DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
-    journal = Journal(directory)
-    store = SnapshotStore(directory.files, cluster="c", life=1)
-    journal.add(b"\x01", 1, 0)
-    sequence = 0
-    for round_ in range(3):
-        for number in range(60):
-            sequence += 1
-            session = f"{sequence:032x}"
-            operation: Acquire | Release = Acquire((f"k{number % 7}",), session, 1 + number, 50)
-            if number % 5 == 4:
-                operation = Release(f"{sequence - 4:032x}", sequence - 4)
-            entry = Entry(1, 9, ((Origin("n1", 1, sequence), operation),))
-            machine.apply(entry)
-            journal.add(OWN + encode_entry(entry), len(journal) + 1, 1)
-        journal.sync()
-        job = SnapshotJob(
-            data_dir=str(directory.path),
-            directory_id=directory.id,
-            cluster="c",
-            base=0 if store.newest is None else store.newest.index,
-            index=len(journal),
-            term=1,
-            output=store.new_temporary_name(len(journal)),
-            parameters=machine_compaction.serialize_limits(limits),
-        )
-        if round_ == 2:  # once as the node does it: in a process, over pipes
-            ended = subprocess.Popen(  # noqa: S603 - our own interpreter
-                machine_compaction.snapshot_subprocess_command(),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-            )
-            with ended:
-                assert ended.stdin
-                assert ended.stdout
-                ended.stdin.write(job.to_json().encode() + b"\n")
-                ended.stdin.flush()
-                said = json.loads(ended.stdout.read())
-            assert ended.returncode == 0
-            digest = bytes.fromhex(said["digest"])
-            made = SnapshotInfo(said["index"], said["term"], said["length"], digest)
-        else:
-            made = build_snapshot(directory.files, job, machine_compaction.LockTableReplayer)
-        store.commit_temporary(job.output, made)
-        payload = store.load(made.index)[1]
-        assert Machine.restore(payload, limits).state_hash() == machine.state_hash()
-        assert payload == machine.snapshot()
-    assert machine.counts().grants_total > 10
-    assert machine.counts().expired_total > 0
-    journal._destroy()
-    directory.close()
-
-
-def test_compactor_reads_committed_entries_correctly_while_the_journal_is_written() -> None:
-    life = Life(MemoryDisk(), peers=("n2", "n3"), segment_bytes=400)
-    journal = life.journal
-    for index in range(2, 8):
-        journal.add(OWN + b"%d" % index * 20, index, 1)
-    journal.sync()
-    committed = [item for item in journal if 3 < item[1] <= 6]
-    found = 0
-
-    def read(_step: DiskOperation) -> None:
-        nonlocal found
-        entries = read_committed_entries(
-            life.directory.files,
-            bytes.fromhex(life.directory.id),
-            after=3,
-            through=6,
-            through_term=1,
-        )
-        assert entries == committed
-        found += 1
-
-    life.disk.before = read
-    for index in range(8, 14):
-        journal.add(OWN + b"%d" % index * 20, index, 1)
-        journal.sync()
-    journal.deleteEntriesFrom(6)  # from entry 7 on: behind what is committed
-    journal.add(OWN + b"another", 7, 2)
-    journal.sync()
-    for index in range(8, 14):
-        journal.add(OWN + b"another" * 9, index, 2)
-        journal.sync()
-    assert found > 20
-
-
-def test_compactor_reads_rewritten_entries_after_truncation() -> None:
-    life = Life(MemoryDisk(), peers=("n2", "n3"), segment_bytes=300)
-    journal = life.journal
-    for index in range(2, 12):
-        journal.add(OWN + b"old", index, 1)
-        journal.sync()
-    journal.deleteEntriesFrom(4)
-    for index in range(5, 12):
-        journal.add(OWN + b"new", index, 2)
-        journal.sync()
-    entries = read_committed_entries(
-        life.directory.files, bytes.fromhex(life.directory.id), after=2, through=9, through_term=2
-    )
-    assert [command[1:] for command, _, _ in entries] == [b"old"] * 2 + [b"new"] * 5
-
-
-@pytest.mark.parametrize(
-    ("after", "through", "term"), [(0, 99, 1), (0, 5, 2), (1, 5, 2)], ids=["end", "term", "term"]
-)
-def test_reading_entries_missing_from_journal_raises(after: int, through: int, term: int) -> None:
-    life = Life(MemoryDisk())
-    life.propose(*(b"%d" % number for number in range(9)))
-    with pytest.raises(EntriesUnavailable):
-        read_committed_entries(
-            life.directory.files,
-            bytes.fromhex(life.directory.id),
-            after=after,
-            through=through,
-            through_term=term,
-        )
-
-
-def test_gap_between_base_snapshot_and_journal_is_detected() -> None:
-    life = Life(MemoryDisk())
-    for number in range(9):
-        life.propose(b"%d" % number * 200)
-    life.take_snapshot()
-    job = replace(life.job(), base=0)
-    with pytest.raises(SnapshotError, match="no snapshot of entry"):
-        build_snapshot(life.directory.files, job, replayer)
 
 
 # When, and what stays.
@@ -233,10 +87,8 @@ def test_slightly_lagging_peer_catches_up_from_entries_kept_after_compaction() -
 
 LIST_PROCESS = """
 import sys
-sys.path.insert(0, {tests!r})
-from snapshot_lives import replayer
 from holdfast_coordinator.raft.snapshot import compactor
-sys.exit(compactor.main(None, replayer))
+sys.exit(compactor.main(None))
 """
 
 
@@ -291,7 +143,7 @@ def real(tmp_path: Path) -> Any:
 @pytest.fixture
 def list_process(tmp_path: Path) -> tuple[str, ...]:
     script = tmp_path / "process.py"
-    script.write_text(LIST_PROCESS.format(tests=str(Path(__file__).parent)))
+    script.write_text(LIST_PROCESS)
     return (sys.executable, str(script))
 
 
@@ -413,7 +265,7 @@ async def test_compactor_is_preferred_oom_killer_victim(
     check = """
 assert sys.platform != "linux" or open("/proc/self/oom_score_adj").read() == "1000\\n"
 sys.exit("""
-    code = LIST_PROCESS.format(tests=str(Path(__file__).parent)).replace("\nsys.exit(", check)
+    code = LIST_PROCESS.replace("\nsys.exit(", check)
     assert await life.compactor((sys.executable, "-c", code)).take_snapshot_now() is not None
 
 
@@ -478,9 +330,8 @@ def test_d23_compactor_exits_when_parent_dies(real: Any, list_process: tuple[str
     life = real()
     life.propose(*words(10))
     script = Path(list_process[1])
-    script.write_text(
-        script.read_text().replace("replayer)", "lambda *_: __import__('time').sleep(60))")
-    )
+    hang = "compactor.os.fdopen = lambda *_: compactor.signal.pause()"
+    script.write_text(script.read_text().replace("sys.exit(", f"{hang}\nsys.exit("))
     process = subprocess.Popen(  # noqa: S603 - our own interpreter
         list_process, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL
     )
@@ -502,29 +353,16 @@ def test_compactor_dies_with_its_parent_without_having_to_notice(real, list_proc
     life = real()
     life.propose(*words(10))
     script = Path(list_process[1])
-    replay = "lambda *_: [print('replaying', flush=True), __import__('signal').pause()])"
-    script.write_text(script.read_text().replace("replayer)", replay))
+    hang = (
+        "compactor.os.fdopen = lambda *_: [print('writing', flush=True), compactor.signal.pause()]"
+    )
+    script.write_text(script.read_text().replace("sys.exit(", f"{hang}\nsys.exit("))
     job = SnapshotJob(**{**asdict(life.job()), "data_dir": str(life.directory.path)})
     command = ["/bin/sh", "-c", '"$@"; exit', "sh", *list_process]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:  # noqa: S603 - our own interpreter
         parent.stdin.write(job.to_json().encode() + b"\n")
         parent.stdin.flush()
-        assert parent.stdout.readline() == b"replaying\n"
+        assert parent.stdout.readline() == b"writing\n"
         parent.kill()
         assert select.select([parent.stdout], [], [], 30)[0], "the subprocess is still running"
         assert parent.stdout.read() == b""
-
-
-def test_compactor_skips_internal_entries_and_rejects_unknown_types() -> None:
-    life = Life(MemoryDisk())
-    life.propose(b"one")
-    life.kernel._raft.append_command(encode_admit_entry("n9", "5a" * 16))
-    life.propose(b"two")
-    info = life.take_snapshot()
-    assert life.store.load(info.index)[1] == life.host.snapshot()
-    other = Life(MemoryDisk(), peers=("n2", "n3"))
-    other.journal.add(b"\x77unknown", 2, 0)
-    other.journal.sync()
-    job = replace(life.job(), base=0, index=2, term=0)
-    with pytest.raises(SnapshotError, match="entry 2 is of an unknown type"):
-        build_snapshot(other.directory.files, job, replayer)

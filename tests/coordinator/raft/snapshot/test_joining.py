@@ -89,9 +89,6 @@ class Host:
     def rebuild(self, payload, attachments, entries):
         raise AssertionError("this node has no scrub")
 
-    def can_repair_from(self, peer):
-        return True
-
     has_waiting_callers = False
     unstored_percent = 0
     apply = use_attachments = on_leader_change = on_attachment_damaged = lambda *_: ()

@@ -15,11 +15,15 @@ from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast_coordinator.local_cluster import LocalCluster
-from holdfast_coordinator.node import compaction
-from holdfast_coordinator.raft.snapshot.attachments import split_manifest
-from holdfast_coordinator.raft.snapshot.job import SnapshotJob
-from holdfast_coordinator.raft.snapshot.replay import build_snapshot
-from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, parse_snapshot_index
+from holdfast_coordinator.offline.table_replayer import LockTableReplayer
+from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION
+from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
+from holdfast_coordinator.raft.snapshot.attachments import clone_directory, split_manifest
+from holdfast_coordinator.raft.snapshot.snapshots import (
+    SnapshotStore,
+    file_name,
+    parse_snapshot_index,
+)
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.record_store.generation import StoreGeneration
@@ -110,24 +114,21 @@ async def locks(new_cluster: ClusterFactory) -> Any:
         yield Locks(cluster, http)
 
 
-def state_at(directory: DataDirectory, index: int, term: int) -> bytes:
+def state_at(directory: DataDirectory, journal: Journal, index: int) -> bytes:
     """Return the node's state at the given log entry, rebuilt from its data directory alone."""
-    names = directory.files.list_files()
-    job = SnapshotJob(
-        data_dir=str(directory.path),
-        directory_id=directory.id,
-        cluster=directory.cluster,
-        base=max(map(parse_snapshot_index, names)),
-        index=index,
-        term=term,
-        output="snapshot-compared.tmp",
-        parameters=compaction.serialize_limits(Limits()),
-    )
-    build_snapshot(directory.files, job, compaction.LockTableReplayer)
-    machine = Machine.restore(
-        split_manifest((directory.path / job.output).read_bytes()[HEADER_BYTES:])[1]
-    )
-    with closing(StoreGeneration(directory.path / "store-compared.tmp")) as generation:
+    store = SnapshotStore(directory.files, cluster=directory.cluster, life=0)
+    base = max(map(parse_snapshot_index, directory.files.list_files()))
+    manifest, payload = split_manifest(store.load(base)[1])
+    replayer = LockTableReplayer(Limits(), split_snapshot_payload(payload)[1])
+    copy = directory.path / "store-compared.tmp"
+    clone_directory(store.attachments_path(file_name(base)), manifest, copy)
+    replayer.open_attachments(copy)
+    for command, position, _ in journal:
+        if base < position <= index and command.startswith(ENTRY_APPLICATION):
+            replayer.apply(position, command[1:])
+    replayer.write_attachments(copy, index)
+    machine = Machine.restore(replayer.snapshot())
+    with closing(StoreGeneration(copy)) as generation:
         generation.attach_to(machine)
         return machine.snapshot()
 
@@ -140,10 +141,9 @@ def states(locks: Locks, cluster_id: str) -> list[bytes]:
     ]
     journals = [Journal(directory) for directory in directories]
     index = min(journal[-1][1] for journal in journals)
-    term = journals[0][index - journals[0][0][1]][2]
+    found = [state_at(*each, index) for each in zip(directories, journals, strict=True)]
     for journal in journals:
         journal._destroy()
-    found = [state_at(directory, index, term) for directory in directories]
     for directory in directories:
         directory.close()
     return found

@@ -7,7 +7,7 @@ unsynced writes with one of them torn, and restart. The node must recover everyt
 from __future__ import annotations
 
 import pytest
-from snapshot_lives import PATH, Life, replayer
+from snapshot_lives import PATH, Life
 
 from holdfast_coordinator.raft.core.messages import (
     Ack,
@@ -17,7 +17,7 @@ from holdfast_coordinator.raft.core.messages import (
     SnapshotOffer,
 )
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.snapshot.replay import build_snapshot
+from holdfast_coordinator.raft.snapshot.compactor import write_capture
 from holdfast_coordinator.raft.snapshot.snapshots import (
     HEADER_BYTES,
     SnapshotHeader,
@@ -96,10 +96,10 @@ def test_d1_orphaned_compactor_does_not_affect_restarted_node() -> None:
     """
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])
-    job = life.job()
+    job, capture = life.job(), life.capture()
     life.propose(*WORDS[4:])
     second = alone(life.disk.copy_after_process_kill())
-    build_snapshot(second.directory.files, job, replayer)
+    write_capture(second.directory.files, job, capture, None)
     for _ in range(2):
         second = alone(second.disk.copy_after_process_kill())
         second.propose()

@@ -7,7 +7,6 @@ import snapshot_lives
 from snapshot_lives import PATH, ListHost, Nodes
 
 from holdfast_coordinator.raft.core import follower
-from holdfast_coordinator.raft.core.messages import RepairRequest
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
@@ -19,8 +18,6 @@ pytestmark = pytest.mark.slow
 
 
 class RepairableListHost(ListHost):
-    understands_repairs = True
-
     def __init__(self):
         super().__init__()
         self.is_suspended = False
@@ -30,9 +27,6 @@ class RepairableListHost(ListHost):
 
     def rebuild(self, payload, attachments, entries):
         raise AssertionError("these nodes have no scrub")
-
-    def can_repair_from(self, peer):
-        return self.understands_repairs
 
     def on_attachment_damaged(self, path, reason):
         raise AssertionError("this host has no attachments")
@@ -244,16 +238,6 @@ def test_damaged_node_has_no_backlog_for_which_it_would_pause(nodes):
     assert compactor.backlog.size_bytes > 0
     nodes.damage(nodes.second)
     assert compactor.backlog.size_bytes == 0
-
-
-def test_damaged_node_sends_no_request_to_a_version_that_would_disconnect_it(nodes):
-    sent = []
-    nodes.carry = lambda message: sent.append(type(message)) or message
-    nodes.lives[nodes.second].host.understands_repairs = False
-    nodes.damage(nodes.second)
-    nodes.run_with_snapshots(2)
-    assert sent
-    assert RepairRequest not in sent
 
 
 def test_damage_stops_a_node_whose_host_cannot_be_repaired():

@@ -1,4 +1,4 @@
-"""Tests of reading a journal from outside its node: by the inspect command, and by the compactor during writes."""
+"""Tests of reading a journal from outside its node, by the inspect command."""
 
 from __future__ import annotations
 
@@ -14,10 +14,6 @@ from holdfast_coordinator.raft.storage.datadir import (
     DataDirectory,
 )
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.storage.journal_reader import (
-    EntriesUnavailable,
-    read_committed_entries,
-)
 from holdfast_coordinator.raft.storage.verification import read_verified_journal
 
 if TYPE_CHECKING:
@@ -109,69 +105,3 @@ class TestInspection:
         segment.write_bytes(segment.read_bytes().replace(b"a", b"b", 1))
         with pytest.raises(JournalError, match=r"copy/journal-.*offset"):
             read_verified_journal(tmp_path / "copy")
-
-
-class TestReadingWhatIsCommitted:
-    """Tests of `read_committed_entries`, on a journal with a few entries in each segment."""
-
-    def read(self, store, after: int, through: int, term: int = 1) -> list[int]:
-        entries = read_committed_entries(
-            store.directory.files,
-            bytes.fromhex(store.directory.id),
-            after=after,
-            through=through,
-            through_term=term,
-        )
-        return [index for _, index, _ in entries]
-
-    def test_reader_returns_any_index_range(self, store) -> None:
-        for number in range(12):
-            store.add(b"%d" % number * 20)
-            store.journal.sync()
-        assert store.journal.segment_count > 2
-        for after in range(13):
-            for through in range(after, 13):
-                assert self.read(store, after, through) == list(range(after + 1, through + 1))
-
-    def test_reader_opens_only_needed_segments(self, store, monkeypatch) -> None:
-        """Reading a range of Raft log entries must not open the log files that hold only older entries.
-
-        Those files may amount to gigabytes, and the running node may delete them at any moment.
-        """
-        for number in range(12):
-            store.add(b"%d" % number * 20)
-            store.journal.sync()
-        names = [name for name in store.names() if name.endswith(".segment")]
-        files = store.directory.files
-        opened: set[str] = set()
-        open_ = files.open
-        monkeypatch.setattr(files, "open", lambda name: opened.add(name) or open_(name))
-        needed = []
-        for after in range(12):
-            opened.clear()
-            self.read(store, after, 12)
-            assert sorted(opened) == names[-len(opened) :]
-            needed.append(len(opened))
-        assert needed == sorted(needed, reverse=True)
-        assert (needed[0], needed[-1]) == (len(names), 1)
-
-    def test_reader_raises_for_a_range_beyond_the_log_end_or_with_the_wrong_term(
-        self, store
-    ) -> None:
-        store.add(b"a", b"b")
-        store.journal.sync()
-        assert self.read(store, 1, 2) == [2]
-        with pytest.raises(EntriesUnavailable, match="entries 2 to 3 are missing"):
-            self.read(store, 1, 3)
-        with pytest.raises(EntriesUnavailable, match="entry 2 does not have the expected term 2"):
-            self.read(store, 1, 2, term=2)
-
-    def test_reader_skips_truncated_entries(self, store) -> None:
-        store.add(b"a", b"b", b"c")
-        store.journal.sync()
-        store.journal.deleteEntriesFrom(1)
-        store.add(b"B", term=2)
-        store.journal.sync()
-        assert self.read(store, 0, 2, term=2) == [1, 2]
-        with pytest.raises(EntriesUnavailable):
-            self.read(store, 0, 3, term=2)

@@ -138,8 +138,7 @@ class Delivery:
             if await self._mark("pending", CHECK_AFTER_MS):
                 await self._release(None)
         elif answer == RATE_LIMIT:
-            is_old = grant.get("recovering") is not None and grant.get("doubt_age_ms") is None
-            await self._release("failed" if is_old else "no_effect")
+            await self._release("no_effect")
         elif answer == FAILURE:
             await self._release("failed")
         else:

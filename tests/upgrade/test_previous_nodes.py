@@ -1,0 +1,80 @@
+"""Tests of a rolling upgrade under load from real nodes of the previous release, and of the way back."""
+
+from __future__ import annotations
+
+from signal import Signals
+
+import aiohttp
+import pytest
+from long_runs import FREQUENT_SNAPSHOTS, LockLoad, NodeApi, RecordLoad
+from previous_release import PREVIOUS
+
+import holdfast
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from kit.nodes import leader_of
+from kit.waiting import until
+
+pytestmark = pytest.mark.timeout(300)
+
+
+class Upgrade:
+    """Three nodes of the previous release, each of which can be restarted with either release."""
+
+    def __init__(self, new_prefixed_cluster, checkout, settings=""):
+        self.cluster = new_prefixed_cluster(settings=f"{FREQUENT_SNAPSHOTS}\n{settings}")
+        self._previous = ("env", f"PYTHONPATH={checkout}/client:{checkout}/coordinator")
+        self.cluster.prefixes = dict.fromkeys(self.cluster.names, self._previous)
+
+    async def restart(self, name, version, api, load):
+        """Restart a node as `version`, and check that the load goes on for a further snapshot without losing a lock."""
+        async with load.measure(f"{name} runs {version}"):
+            await self.cluster.kill(name, Signals.SIGTERM)
+            self.cluster.prefixes[name] = self._previous if version == PREVIOUS.version else ()
+            await self.cluster.start(name)
+        assert (await api.get(name, "/v1/cluster/node"))["version"] == version
+
+    async def list_leader_first(self):
+        async with aiohttp.ClientSession() as http:
+            leader = await leader_of(self.cluster, http)
+        return sorted(self.cluster.names, key=leader.__ne__)
+
+    async def wait_for_level(self, api, level):
+        async def is_reached():
+            reports = [await api.get(name, "/v1/cluster/node") for name in self.cluster.names]
+            return all(each["format_levels"]["current"] == level for each in reports)
+
+        await until(is_reached)
+
+
+async def test_cluster_of_the_previous_release_upgrades_node_by_node_and_loses_no_lock_or_record(
+    new_prefixed_cluster, checkout
+):
+    upgrade = Upgrade(new_prefixed_cluster, checkout)
+    cluster = upgrade.cluster
+    async with cluster, NodeApi(cluster) as api, LockLoad(cluster.endpoints).run() as load:
+        async with RecordLoad(api).run() as records:
+            await load.wait_for_grants()
+            assert (await api.get("n1", "/v1/cluster/node"))["version"] == PREVIOUS.version
+            for name in reversed(await upgrade.list_leader_first()):
+                await upgrade.restart(name, holdfast.__version__, api, load)
+            await upgrade.wait_for_level(api, HIGHEST_LEVEL)
+        await records.verify_after_restarts()
+    assert not any("older release" in cluster.log(name) for name in cluster.names)
+
+
+async def test_upgraded_nodes_lead_a_previous_one_and_go_back_while_the_level_is_pinned(
+    new_prefixed_cluster, checkout
+):
+    upgrade = Upgrade(new_prefixed_cluster, checkout, f"format_level_max: {PREVIOUS.level}")
+    cluster = upgrade.cluster
+    async with cluster, NodeApi(cluster) as api, LockLoad(cluster.endpoints).run() as load:
+        async with RecordLoad(api).run() as records:
+            *upgraded, previous = await upgrade.list_leader_first()
+            for name in upgraded:
+                await upgrade.restart(name, holdfast.__version__, api, load)
+            await upgrade.restart(previous, PREVIOUS.version, api, load)
+            assert (await upgrade.list_leader_first())[0] in upgraded
+            for name in upgraded:
+                await upgrade.restart(name, PREVIOUS.version, api, load)
+        for name in upgraded:
+            await records.verify(api, name, list(records.expected), name)
