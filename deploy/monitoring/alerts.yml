@@ -120,17 +120,10 @@ groups:
           summary: A client of another cluster has connected to {{ $labels.cluster }}, and its attempts are refused.
           runbook: docs/operations/runbook.md#holdfaststrayclient
       - alert: HoldfastKeysInDoubt
-        # Alert on the age of the oldest key in doubt, because a busy cluster always has a few recent ones. Below format level 8 no age is
-        # reported, so the alert fires when the count has been above zero for the same time.
+        # Alert on the age of the oldest key in doubt, because a busy cluster always has a few recent ones.
         expr: >-
           max by (cluster) (holdfast_closed_keys{by="in_doubt"}) > 0
-          and (
-            max by (cluster) (holdfast_oldest_doubt_age_seconds) >= 840
-            or (
-              max by (cluster) (min_over_time(holdfast_closed_keys{by="in_doubt"}[14m]) and holdfast_closed_keys offset 14m) > 0
-              unless max by (cluster) (holdfast_oldest_doubt_age_seconds)
-            )
-          )
+          and max by (cluster) (holdfast_oldest_doubt_age_seconds) >= 840
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -337,21 +337,6 @@ tests:
               runbook: docs/operations/runbook.md#holdfastbackupoverdue
       - {eval_time: 66m, alertname: HoldfastBackupOverdue, exp_alerts: []}
 
-  - name: without an age, the count of doubts raises the alert after 15 minutes
-    interval: 1m
-    input_series:
-      - {series: 'holdfast_closed_keys{instance="n1", cluster="c", by="in_doubt"}', values: 3x30}
-    alert_rule_test:
-      - {eval_time: 5m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
-      - {eval_time: 14m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
-      - eval_time: 16m
-        alertname: HoldfastKeysInDoubt
-        exp_alerts:
-          - exp_labels: {severity: warning, cluster: c}
-            exp_annotations:
-              summary: 3 keys of c wait for somebody to decide what became of their work.
-              runbook: docs/operations/runbook.md#holdfastkeysindoubt
-
   - name: a replaced cluster alerts until an operator ends the block
     interval: 1m
     input_series:

@@ -10,7 +10,7 @@ from long_runs import FREQUENT_SNAPSHOTS, LockLoad, NodeApi, RecordLoad
 from previous_release import PREVIOUS
 
 import holdfast
-from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 from kit.nodes import leader_of
 from kit.waiting import until
 
@@ -78,3 +78,32 @@ async def test_upgraded_nodes_lead_a_previous_one_and_go_back_while_the_level_is
                 await upgrade.restart(name, PREVIOUS.version, api, load)
         for name in upgraded:
             await records.verify(api, name, list(records.expected), name)
+
+
+async def test_node_refuses_peers_below_the_served_level_names_the_steps_and_can_go_back(
+    new_prefixed_cluster, checkout
+):
+    pin = f"format_level_max: {LOWEST_SERVED_LEVEL - 1}"
+    upgrade = Upgrade(new_prefixed_cluster, checkout, pin)
+    cluster = upgrade.cluster
+    async with cluster, NodeApi(cluster) as api, holdfast.connect(cluster.endpoints) as client:
+        assert await client.acquire_lock("kept")
+        grant = client.grant_of("kept")
+        name = (await upgrade.list_leader_first())[-1]
+        pinned, previous = cluster.config_path.read_text(), cluster.prefixes[name]
+        await cluster.kill(name, Signals.SIGTERM)
+        cluster.config_path.write_text(pinned.replace(pin, ""))
+        cluster.prefixes[name] = ()
+        await cluster.start_without_waiting(name)
+        await until(lambda: cluster.log(name).count("older release") >= 2)
+        assert "stop all nodes, and start this release on their data directories" in cluster.log(
+            name
+        )
+
+        await cluster.kill(name, Signals.SIGTERM)
+        cluster.config_path.write_text(pinned)
+        cluster.prefixes[name] = previous
+        await cluster.start(name)
+        await upgrade.wait_for_level(api, LOWEST_SERVED_LEVEL - 1)
+        assert [each.token for each in (await client.read_lock("kept")).holders] == [grant.token]
+        await client.release_lock("kept")

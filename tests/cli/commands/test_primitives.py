@@ -348,6 +348,7 @@ def test_resolve_command_sends_the_given_token_and_exits_1_if_nothing_was_resolv
         "result": None,
         "retain": None,
         "new_idempotency_key": False,
+        "recorded": None,
     }
     client.resolved = False
     failed = run(*words, "--json")

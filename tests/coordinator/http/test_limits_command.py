@@ -24,7 +24,6 @@ from holdfast_coordinator.cli.commands import limits
 from holdfast_coordinator.node.types import AdminRefused, Unknown
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
     from pathlib import Path
 
 NO_LEADER = Refused("no_leader", "no leader is known")
@@ -39,19 +38,6 @@ def short_election(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "has_terminal", lambda: True)
-
-
-@pytest.fixture
-async def old_node() -> AsyncIterator[str]:
-    """Serve a stub of an older node that answers every request with 404."""
-
-    async def not_found(request: web.Request) -> web.Response:
-        return web.json_response({"code": "not_found", "detail": "no such path"}, status=404)
-
-    app = web.Application()
-    app.router.add_route("*", "/{path:.*}", not_found)
-    async with TestServer(app, host="127.0.0.1") as server:
-        yield f"http://127.0.0.1:{server.port}"
 
 
 async def run(endpoints: str, *words: str, typed: str | None = None) -> Result:
@@ -172,16 +158,6 @@ async def test_limits_set_reports_unknown_outcome_even_if_its_retry_is_refused(
     result = await run(two_nodes, "limits", "set", "done_max=7", "--yes", "--json")
     assert (result.exit_code, json.loads(result.stdout)["outcome"]) == (exit_code, outcome)
     assert ("the outcome is unknown" in result.stderr) == (outcome == "unknown")
-
-
-async def test_limits_command_skips_outdated_node_and_fails_if_there_is_no_other(
-    caller: Any, old_node: str
-) -> None:
-    for words in (["limits"], ["limits", "set", "done_max=7", "--yes"]):
-        result = await run(old_node, *words)
-        assert result.exit_code == 1
-        assert "too old" in result.stderr
-        assert (await run(f"{old_node},{caller.url}", *words)).exit_code == 0
 
 
 @pytest.mark.slow

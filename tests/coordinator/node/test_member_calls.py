@@ -1,15 +1,12 @@
-"""Tests that a node passes membership changes to its Raft engine once every node's version supports them."""
+"""Tests that a node passes membership changes to its Raft engine."""
 
 from __future__ import annotations
 
 import asyncio
 
-import pytest
-
-from holdfast.table.formats.levels import HIGHEST_LEVEL, MEMBERSHIP_CHANGES_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.node.node import Node
-from holdfast_coordinator.node.types import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import Host
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
@@ -83,23 +80,3 @@ async def test_membership_change_is_passed_to_engine_unchanged() -> None:
             "n2",
             ("another disk", "n1"),
         ]
-
-
-async def test_membership_change_is_refused_until_every_node_runs_a_version_that_supports_it() -> (
-    None
-):
-    """Adding or removing a node must be refused until every node reports that its version supports such changes.
-
-    An older node could not read the Raft log entry that records the change.
-    """
-    cluster = Cluster()
-    node = cluster.nodes["n1"]
-    await cluster.settle()
-    assert node.diagnostic_report().format_level < MEMBERSHIP_CHANGES_LEVEL
-    for change in (node.add_member("n3", ("there", 7), ""), node.remove_member("n2")):
-        with pytest.raises(AdminRefused, match="every node of the cluster runs this version"):
-            await change
-    assert cluster.engines["n1"].asked == []
-    await cluster.set_members()
-    await node.remove_member("n2")
-    assert cluster.engines["n1"].asked == ["n2"]

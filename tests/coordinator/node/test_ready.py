@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.table.formats.levels import LOWEST_LEVEL, LOWEST_SERVED_LEVEL, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.node.diagnostics.lag import LAG_MS_MAX
+from holdfast_coordinator.node.diagnostics.readiness import why_not_ready
 from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
@@ -15,7 +17,7 @@ HOUSEKEEPING_MS = 250
 class Started:
     """A node that has just started, on a scripted engine and a clock that only the test moves."""
 
-    def __init__(self) -> None:
+    def __init__(self, lowest_served_level: int = LOWEST_LEVEL) -> None:
         self.now_ns = 10**12
         self.log = ScriptedLog()
         self.node = Node(
@@ -26,6 +28,7 @@ class Started:
             cluster="test",
             members={"n1": ("http-n1", "raft-n1"), "n2": ("http-n2", "raft-n2")},
             session_ref_key=b"test",
+            levels=FormatLevelRange(lowest_served_level),
         )
 
     @property
@@ -65,6 +68,15 @@ async def test_node_becomes_ready_after_catching_up(started: Started) -> None:
     started.engine.applied_index = 1_000
     assert started.node.is_ready
     assert started.node.lag_ms == 0
+
+
+async def test_node_below_the_served_level_is_not_ready_and_says_so() -> None:
+    started = Started(LOWEST_SERVED_LEVEL)
+    started.log.elect("n2")
+    started.engine.leader_commit_index = 0
+    started.run_housekeeping()
+    assert (started.node.lag_ms, started.node.is_ready) == (0, False)
+    assert "format level" in why_not_ready(started.node)
 
 
 async def test_node_slightly_behind_under_load_stays_ready(

@@ -222,4 +222,4 @@ async def test_backlog_is_reported_only_when_it_changes_and_never_to_an_older_ve
 @pytest.mark.parametrize("field", [None, 7, [], [-1, "ok"], ["9", "ok"], [9, "new"], [9, []]])
 def test_unreadable_backlog_in_a_version_report_counts_as_none(field):
     payload = msgpack.packb([2, 1, 8, 1, "9.0", None, True, field])
-    assert peer_levels.decode_version_report(payload).backlog is None
+    assert peer_levels.decode_version_report(payload).backlog == peer_levels.NO_BACKLOG

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import structlog
 
+from holdfast.table.formats.levels import LOWEST_LEVEL, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.config import ConfigError, load
 from holdfast_coordinator.node.diagnostics.readiness import (
@@ -167,6 +168,7 @@ class Scene:
             cluster="c",
             members={name: (f"http-{name}", f"raft-{name}") for name in ("n1", "n2", "n3")},
             session_ref_key=b"",
+            levels=FormatLevelRange(LOWEST_LEVEL),  # it applies no entry that could raise the level
         )
 
 

@@ -24,7 +24,6 @@ class RecordingHost:
     asked_in_terms: list[int] = field(default_factory=list)
     awaited_at: tuple[str, ...] = ()
     has_waiting_callers: bool = False
-    older_peers: tuple[str, ...] = ()
 
     def next_entry_payload(self, term: int) -> bytes | None:
         self.asked_in_terms.append(term)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import aiohttp
 import pytest
 
-from holdfast.table.formats.levels import HIGHEST_LEVEL, required_level
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL, required_level
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
@@ -69,6 +69,10 @@ class OneNode:
         self.is_table_readable = True
         """False: the table cannot be read, as in the middle of an entry."""
         self.apply(Barrier())
+
+    @property
+    def is_at_served_level(self) -> bool:
+        return self._machine.level >= LOWEST_SERVED_LEVEL
 
     @property
     def machine(self) -> Machine:

@@ -86,7 +86,7 @@ class Port:
         self.node = Slow()
         node = cast("Any", self.node)
         self.requests = SharedRequestServices(
-            node, Metrics(), cast("Any", ()), DatabaseMode(node, None), str, int
+            node, Metrics(), cast("Any", ()), DatabaseMode(node, None), int
         )
         self.node.apply(LoadRedisScript(RELEASE.encode()))
         self._notifier = ReleaseNotifier(node)

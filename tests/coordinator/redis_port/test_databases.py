@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from structlog.testing import capture_logs
 
+from holdfast.table.formats.levels import LOWEST_SERVED_LEVEL
 from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.operations import Acquire, Barrier, Release, SetRedisDatabases, Terms
 from holdfast.table.outcomes import Granted
@@ -34,6 +35,17 @@ async def test_same_key_can_be_locked_in_each_database_when_keyspaces_are_separa
     assert "reserved for other databases" in said(await zero("DEL", "redis-db/1/k"))
     assert await two("DEL", "redis-db/1/k") == 0
     assert "prefix of database 1" in said(await one("SET", "k" * 512, 1))
+
+
+async def test_no_key_is_granted_below_the_served_level_or_before_the_databases_are_separate():
+    node = OneNode(level=LOWEST_SERVED_LEVEL - 1)
+    zero, one = await clients(Port(node, "separate"), 0, 1)
+    for command in (("SET", "k", "me", "NX"), ("GET", "k"), ("SCRIPT", "LOAD", "return 1")):
+        assert said(await one(*command)).startswith("LOADING")
+    assert not node.machine.state.occupants
+    node.level = LOWEST_SERVED_LEVEL
+    node.apply(Barrier())
+    assert [await say("SET", "k", "me", "NX") for say in (one, zero)] == [OK, OK]
 
 
 async def test_databases_sharing_one_keyspace_contend_for_the_same_lock_and_log_a_warning(node):
@@ -97,16 +109,6 @@ async def test_switch_to_one_shared_keyspace_waits_until_all_databases_but_0_are
         node.pass_time(1_000)
         await until(lambda: not node.machine.state.redis.has_separate_databases)
     assert [line["event"] for line in logs] == ["redis_databases_not_set", "redis_databases_set"]
-
-
-async def test_new_cluster_refuses_writes_until_its_databases_have_separate_keyspaces():
-    node = OneNode(level=1)
-    (one,) = await clients(Port(node, "separate"), 1)
-    assert said(await one("SET", "k", "me")).startswith("LOADING")
-    node.level = 6
-    node.apply(Barrier())
-    assert await one("SET", "k", "me") == OK
-    assert list(node.machine.state.occupants) == ["redis-db/1/k"]
 
 
 async def test_key_prefix_quota_counts_locks_across_all_databases():

@@ -7,7 +7,6 @@ from live_runs import live
 
 from holdfast_jepsen.command import main
 from holdfast_jepsen.history import Belief, History, Lease, ObservedHolder, Operation
-from holdfast_jepsen.live import older_clients
 from holdfast_jepsen.live.nemesis.forces import Force, add_to_history
 from holdfast_jepsen.live.verdict import (
     LiveResult,
@@ -121,10 +120,9 @@ def judge_force(grants, released):
     return result.verdict
 
 
-@pytest.mark.parametrize(("holder", "verdict"), [("old1", "valid"), ("c1", "invalid")])
-def test_force_may_end_another_lock_only_of_an_older_client(holder, verdict):
-    grants = [grant(holder, "a", 1), grant(holder, "b", 2), grant("c2", "b", 3)]
-    assert judge_force(grants, (1,)) == verdict
+def test_force_may_end_no_other_lock_of_the_client():
+    grants = [grant("c1", "a", 1), grant("c1", "b", 2), grant("c2", "b", 3)]
+    assert judge_force(grants, (1,)) == "invalid"
 
 
 @pytest.mark.parametrize(
@@ -153,15 +151,6 @@ def test_force_without_a_response_does_not_excuse_the_end_of_a_later_group():
     asked = Operation("operator", "force", ("a",), "c1", 25, None, "unknown", 1, (seen,))
     add_to_history(history, [Force(asked)])
     assert [each.token for each in history.operations if each.kind == "force"] == [1]
-
-
-def test_only_a_group_that_an_older_client_saw_is_forgotten():
-    refusals = [
-        Operation(process, "acquire", ("a",), process, 0, 1, "held", 0, (ObservedHolder(1, seen),))
-        for process, seen in (("old1", "group"), ("old1", "c2"), ("c2", "group"))
-    ]
-    older_clients.forget_observed_groups(History(refusals))
-    assert [len(each.holders) for each in refusals] == [0, 1, 1]
 
 
 def test_run_without_some_type_of_grant_is_inconclusive():

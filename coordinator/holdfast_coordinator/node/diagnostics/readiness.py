@@ -43,6 +43,8 @@ def why_not_ready(node: NodePort) -> str | None:
     lag_ms = node.lag_ms
     if lag_ms is None:
         return f"{REPLAYING}: {status.applied_index} entries applied, {status.commit_index} known to be committed"
+    if not node.is_at_served_level:
+        return "the leader has not raised the format level yet; see `holdfast doctor`"
     return f"behind the leader's commit index for {lag_ms} ms"
 
 

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.locking.flows import Complete
+from holdfast.once.flow import OnceCall
 from holdfast.payments import flow as payment_flow
 from holdfast.payments.flow import PaymentCall
 from holdfast.payments.outcomes import Paid, Reversed
@@ -35,7 +36,7 @@ _find = PaymentCall._find
 _finish = PaymentCall._finish
 _handle_unfound = PaymentCall._handle_unfound
 _has_whole_history = PaymentCall._has_whole_history
-_take_key = PaymentCall.take_key
+_take_key = OnceCall.take_key
 
 
 def _find_only_after_attempt(call: PaymentCall) -> Flow:
@@ -55,8 +56,9 @@ def _book_despite_failure(call: PaymentCall, progress: Progress) -> Flow:
         yield from _book(call, progress)
 
 
-def _take_key_unless_done(call: PaymentCall) -> Flow:
-    call.options = replace(call.options, reopen=False)
+def _take_key_unless_done(call: OnceCall) -> Flow:
+    if isinstance(call, PaymentCall):
+        call.options = replace(call.options, reopen=False)
     return _take_key(call)
 
 
@@ -129,7 +131,7 @@ PAYMENT_MUTANTS: Final = (
     _mutant("declines-unsent", "a record that a lookup has begun proves that book never got Paid",
             (PaymentCall, "_has_whole_history", _trust_every_record)),
     _mutant("settle-keeps-finished", "settle does not look at a finished key",
-            (PaymentCall, "take_key", _take_key_unless_done)),
+            (OnceCall, "take_key", _take_key_unless_done)),
     _mutant("settle-sends", "settle sends a payment that it does not find",
             (PaymentCall, "_handle_unfound", _always_allow_sending)),
     _mutant("reopened-not-pending", "a key that settle reopens is an ordinary doubt",

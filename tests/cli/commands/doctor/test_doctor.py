@@ -64,7 +64,7 @@ def raw(node: str, **changed: Any) -> dict[str, Any]:
         "certificates": [
             {"use": "raft_tls.certificate", "file": "n.pem", "not_after_ms": NOW_MS + 99 * DAY_MS, "error": None}
         ],
-        "settings": {"limits": "aa", "timing": "100 ms"},
+        "settings": {"timing": "100 ms"},
         "locks": {
             "sessions": 5,
             "holds": 4,
@@ -152,7 +152,7 @@ def test_healthy_cluster_passes_every_check() -> None:
         ({"storage__free_bytes": 1 << 30}, "disk space", "warning", "1.00 GiB"),
         ({"storage__used_bytes": 36 << 30, "storage__store_bytes": 5 << 30}, "disk space", "warning", "80 % full; the store"),
         ({"storage__free_bytes": 1 << 20}, "disk space", "bad", "0.00 GiB"),
-        ({"settings": {"limits": "aa", "timing": "50 ms"}}, "settings", "warning", "timing differs"),
+        ({"settings": {"timing": "50 ms"}}, "settings", "warning", "timing differs"),
     ],
 )  # fmt: skip
 def test_doctor_reports_exactly_one_finding_for_a_problem_on_one_node(
@@ -713,7 +713,7 @@ def test_doctor_warns_of_outdated_config_files_and_of_refused_config_reloads() -
 
 def test_doctor_reports_no_settings_mismatch_during_secret_rotation_or_rolling_upgrade() -> None:
     rotating = usage_and_config(secondary_secret=True)
-    rotating["settings"] = {"limits": "bb", "format_level_max": "7", "added_later": "1"}
+    rotating["settings"] = {"format_level_max": "7", "added_later": "1"}
     poll = look(n1=rotating, n2={"settings__format_level_max": "6"})
     assert wrong(poll) == []
     (note,) = [each for each in diagnose(poll, poll, now_ms=NOW_MS) if each.check == "secret"]

@@ -109,17 +109,15 @@ class TestSlowLeader:
         assert cluster.leader not in (nodes[0], nodes[unfit], None)
         assert cluster.term == term + 1
 
-    @pytest.mark.sampled("first", "factor", "interval", "has_older_followers")
+    @pytest.mark.sampled("first", "factor", "interval")
     @pytest.mark.parametrize("first", [0.002, 0.05, 0.33])
     @pytest.mark.parametrize("factor", [1.2, 2, 4, 30])
     @pytest.mark.parametrize("interval", [0.01, 0.25])
-    @pytest.mark.parametrize("has_older_followers", [False, True])
     def test_followers_of_a_leader_whose_disk_dies_gradually_keep_applying_entries(
-        self, first: float, factor: float, interval: float, has_older_followers: bool
+        self, first: float, factor: float, interval: float
     ) -> None:
         cluster = SlowCluster(interval=interval)
         dying, healthy, _ = cluster.roles()
-        dying.host.older_peers = tuple(cluster.names) if has_older_followers else ()
         durations = (first * factor**number for number in itertools.count())
         dying.sync_seconds = lambda: next(durations)
         applied_at, longest_gap = cluster.now, 0.0

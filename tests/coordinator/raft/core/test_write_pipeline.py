@@ -22,7 +22,6 @@ from holdfast_coordinator.raft.core.messages import (
     TimeoutNow,
     Vote,
     VoteRequest,
-    encode,
 )
 from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.membership.configuration import Member
@@ -147,15 +146,6 @@ class TestLeader:
         node.host.awaited_at = ("n2",)
         [(peer, notice)] = acknowledge(node, "n2", "n3")
         assert (peer, notice.commit_index, notice.unstored_commits) == ("n2", 3, 1)
-
-    def test_follower_of_an_older_release_is_told_of_a_commit_only_after_the_leaders_write(
-        self, node: Node, writer: HeldWriter
-    ) -> None:
-        node.host.awaited_at, node.host.older_peers = ("n2", "n3"), ("n2",)
-        sent = acknowledge(node, "n2", "n3")
-        assert commit_indexes(sent) == {"n2": 2, "n3": 3}
-        assert [len(encode(each)) for _, each in sent] == [7, 8]
-        assert commit_indexes(end_write(node, writer)) == {"n2": 3, "n3": 3}
 
     @pytest.mark.parametrize(("peers", "transfers"), [(("n2", "n3"), 1), (("n2",), 0)])
     def test_hanging_write_hands_over_only_if_the_followers_commit_without_it(

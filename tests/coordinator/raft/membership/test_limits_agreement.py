@@ -33,10 +33,10 @@ THREE = Limits(quotas=(Quota(owner="a", holds=3),))
 class Host(RecordingHost):
     """A host that reports its limits to peers as a real node does.
 
-    With `report` set to False it reports nothing. With None it behaves like an older version.
+    With `report` set to False it reports nothing.
     """
 
-    report: bool | None = True
+    report = True
     limits: Limits | None = None
     engine: Engine | None = None
 
@@ -48,12 +48,12 @@ class Host(RecordingHost):
         assert self.engine is not None
         assert self.limits is not None
         super().on_peer_connected(peer)
-        if self.report is not False:
-            self.engine.send_to_peer(peer, encode_limits(self.limits) if self.report else b"")
+        if self.report:
+            self.engine.send_to_peer(peer, encode_limits(self.limits))
 
     def on_message(self, peer: str, payload: bytes) -> None:
         assert self.engine is not None
-        self.engine.on_peer_limits(peer, payload or None)
+        self.engine.on_peer_limits(peer, payload)
 
 
 class Cluster:
@@ -204,16 +204,3 @@ async def test_replacement_node_adopts_the_clusters_state_machine_limits_despite
     host = await three.start("n3", TWO, bootstrap=False)
     await until(lambda: host.payloads)
     assert host.limits == THREE
-
-
-async def test_replacement_node_with_other_state_machine_limits_cannot_join_older_version_peers(
-    three, caplog
-):
-    three.hosts["n1"].report = three.hosts["n2"].report = None
-    host = await three.replace_disk_of_n3(TWO)
-    engine = three.engines["n3"]
-    await until(lambda: caplog.text.count("its version cannot pass them on") == 2)
-    await until(lambda: "n3 refuses n1: n1 runs with other machine limits" in caplog.text)
-    assert (engine.status.last_index, host.limits) == (1, TWO)
-    host = await three.start("n3", THREE, bootstrap=False)
-    await until(lambda: host.payloads)

@@ -378,11 +378,8 @@ def test_non_voter_never_campaigns_despite_clock_jumps() -> None:
     assert kernel.stats.elections == 0
 
 
-@pytest.mark.parametrize("is_older", [False, True], ids=["this release", "an older release"])
 @pytest.mark.parametrize("seconds", [0.1, 0.2, 0.38])
-def test_leader_is_replaced_after_a_node_has_joined_during_its_write(
-    seconds: float, is_older: bool
-) -> None:
+def test_leader_is_replaced_after_a_node_has_joined_during_its_write(seconds: float) -> None:
     cluster = Changing()
     leader = cluster.elect()
     cluster.change("n4", adds=True)
@@ -390,7 +387,6 @@ def test_leader_is_replaced_after_a_node_has_joined_during_its_write(
     journal = cluster.places[leader].journal
     journal.writer, journal.clock, start_write = HeldWriter(), cluster.clock, journal.start_write
     journal.start_write = lambda **_: start_write(in_place=False)
-    cluster.kernel(leader).host.older_peers = ("n4",) if is_older else ()
     cluster.join("n4")
     for _ in range(round(seconds / 0.02)):
         cluster.run_for(0.02)

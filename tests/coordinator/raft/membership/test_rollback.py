@@ -23,6 +23,7 @@ from holdfast_coordinator.raft.storage import run_history
 from holdfast_coordinator.raft.storage.run_history import Position, Run, RunHistory, record_run
 from holdfast_coordinator.raft.transport import peer_network, run_frames
 from holdfast_coordinator.raft.transport.frames import ConnectionRejected
+from holdfast_coordinator.raft.transport.rejections import OLDER_RELEASE
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 from kit.waiting import until
 
@@ -46,7 +47,7 @@ class Copies(Engines):
         self.hosts[name] = RecordingHost()
         engine = self.engines[name] = Engine(config, self.hosts[name], rng=random.Random(name))  # noqa: S311 - a seeded run
         await engine.start()
-        if is_older:  # an older version has the same handshake, without the run frames
+        if is_older:  # the first releases have the same handshake, without the run frames
             assert engine._resources.network is not None
             engine._resources.network.rollback_detector = None
             engine._resources.network.disconnect_all()
@@ -136,14 +137,6 @@ async def test_node_with_a_rolled_back_data_directory_is_refused_until_replaced(
     await cluster.stop("n3")
     await cluster.start("n3")
     assert cluster.refused("n3") == {"n3": ROLLED_BACK}, "it knows before any handshake"
-    await cluster.stop("n2")
-    rejected = cluster.engines["n3"].stats.frames_rejected
-    before = rejected[ROLLED_BACK]
-    older = await cluster.start("n2", is_older=True)
-    await until(lambda: rejected[ROLLED_BACK] > before)
-    assert not older.connected_peers, "it also refuses a peer that cannot detect the reset"
-    await cluster.stop("n2")
-    await cluster.start("n2")
     await cluster.start("n1")
     await until(lambda: cluster.leader() is not None and bool(cluster.refused("n1")))
     assert "move the directory away" in await cluster.replace("n3")
@@ -179,19 +172,34 @@ async def test_stale_copy_of_running_node_is_refused_after_cluster_restart(
     assert "n1 has seen" in caplog.text
     assert "has seen a run" not in caplog.text
 
-    await cluster.stop("n3")
-    older = await cluster.start("n3", is_older=True)
-    rejected = older.stats.frames_rejected
-    await until(lambda: rejected[f"refused by peer: {DIRECTORY_MISMATCH}"] > 0)
+
+@pytest.mark.slow
+async def test_peer_without_run_frames_is_refused_as_an_older_release(
+    cluster: Copies, caplog: pytest.LogCaptureFixture
+) -> None:
+    await cluster.stop("n2")
+    older = await cluster.start("n2", is_older=True)
+    await until(lambda: cluster.engines["n1"].stats.frames_rejected[OLDER_RELEASE] > 1)
+    assert not older.connected_peers
+    assert "stop all nodes, and start this release on their data directories" in caplog.text
+    await cluster.stop("n2")
+    await cluster.start("n2")
+    await cluster.commit(b"upgraded")
+    assert [cluster.refused(name) for name in NAMES] == [{}, {}, {}]
 
 
 @pytest.mark.slow
-async def test_downgrade_then_upgrade_is_not_detected_as_rollback(cluster: Copies) -> None:
-    for is_older in (True, False):
-        await cluster.stop("n2")
-        await cluster.start("n2", is_older=is_older)
-        await cluster.commit(b"%d" % is_older)
-    assert [cluster.refused(name) for name in NAMES] == [{}, {}, {}]
+async def test_peer_that_reported_an_older_release_is_refused_until_it_restarts(
+    cluster: Copies,
+) -> None:
+    engine = cluster.engines["n1"]
+    await until(lambda: "n2" in engine.connected_peers)
+    engine.refuse_older_peer("n2", "it runs 0.7.0")
+    await until(lambda: engine.stats.frames_rejected[OLDER_RELEASE] > 2)
+    assert "n2" not in engine.connected_peers
+    await cluster.stop("n2")
+    await cluster.start("n2")
+    await until(lambda: "n2" in engine.connected_peers)
 
 
 def test_leader_refuses_a_follower_that_lost_entries_it_had_acknowledged() -> None:

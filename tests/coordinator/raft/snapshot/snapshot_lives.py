@@ -12,7 +12,13 @@ from typing import Any
 import msgpack
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.core.messages import Message, decode, encode
+from holdfast_coordinator.raft.core.messages import (
+    ENTRY_MEMBERS,
+    Message,
+    decode,
+    decode_members_entry,
+    encode,
+)
 from holdfast_coordinator.raft.membership.configuration import build_snapshot_payload
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, trim_journal
 from holdfast_coordinator.raft.snapshot.compactor import write_capture
@@ -147,7 +153,11 @@ class Life:
         )
 
     def capture(self) -> Capture:
-        members = self.kernel.configuration if self.kernel.configuration.index else None
+        members = self.store.members
+        for command, index, _ in self.journal[:]:
+            is_new = members is None or index > members.index
+            if command.startswith(ENTRY_MEMBERS) and is_new and index <= self.kernel.applied_index:
+                members = decode_members_entry(index, command)
         return Capture(build_snapshot_payload(members, self.host.snapshot()), (), None)
 
     def take_snapshot(self, keep: int = KEEP) -> SnapshotInfo:

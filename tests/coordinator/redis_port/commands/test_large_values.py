@@ -9,7 +9,7 @@ import pytest
 from holdfast.table.formats.codec import encode_operation
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
-from holdfast.table.operations import Barrier
+from holdfast.table.outcomes import Refused
 from holdfast.table.redis.redis_keys import VALUE_BYTES_MAX, format_value
 from holdfast_coordinator.node.batcher import HEADER_BYTES_MAX, ORIGIN_BYTES_MAX
 from holdfast_coordinator.raft.engine_config import EngineConfig
@@ -64,14 +64,11 @@ async def test_large_values_count_against_the_byte_budget():
     assert "bytes of Redis keys and values is reached" in said(second)
 
 
-async def test_port_and_table_refuse_a_value_over_4_kib_below_level_8():
+def test_table_refuses_a_value_over_4_kib_below_level_8():
     node = OneNode(level=7)
-    say = Port(node).connect()
-    assert await say("SET", "k", "v" * 4_096) == OK
-    assert "limited to 4096 until every node" in said(await say("SET", "k", "v" * 4_097))
     assert node.apply(set_elsewhere("k", "v" * 4_097)).detail == "a value exceeds 4096 bytes"
-    node.level, node.before = 8, [Barrier()]  # this node has not applied the rise yet
-    assert await say("SET", "k", LARGEST) == OK
+    node.level = 8
+    assert not isinstance(node.apply(set_elsewhere("k", "v" * VALUE_BYTES_MAX)), Refused)
     assert node.apply(set_elsewhere("k", "v" * (VALUE_BYTES_MAX + 1))).field == "value"
 
 

@@ -122,23 +122,3 @@ async def test_unlock_is_not_charged_to_the_rate_limit():
     assert await say(*build_unlock("k", "1")) == 1
     assert "per second" in said(await say(*build_lock("k")))
     port.stop()
-
-
-async def test_last_unlock_frees_the_lock_below_level_6_and_its_repeat_frees_no_other():
-    port = Port(OneNode(level=5))
-    say = port.connect()
-    await say(*build_lock("k"))
-    assert await say(*build_unlock("k", "1")) == 1
-    assert await say(*build_lock("k", "you")) == b"taken"
-    assert await say(*build_unlock("k", "1")) is None
-    assert await say("HGET", "k", "you") == b"1"
-    port.stop()
-
-
-async def test_unlock_of_a_reentered_lock_is_refused_below_level_6():
-    port = Port(OneNode(level=5))
-    say = port.connect()
-    await say.pipeline(build_lock("k"), build_lock("k"))
-    assert "unavailable until every node" in said(await say(*build_unlock("k", "1")))
-    assert await say("HGET", "k", "me") == b"2"
-    port.stop()
