@@ -1,16 +1,15 @@
 # The commands for contributors. Run `make` to list them: `##` describes a target, and `##@` begins a group.
 #
-# A fresh clone needs only make and Python 3.11 to 3.14. Each target installs its dependencies on first use, and records that in a
+# A fresh clone needs only make and Python 3.14. Each target installs its dependencies on first use, and records that in a
 # stamp file in $(VENV). They are installed again when pyproject.toml or constraints.txt changes.
 
 VENV ?= .venv
 BIN := $(VENV)/bin
 # The virtual environment uses the first of these interpreters that can run the server, or else a newer one; PYTHON=... overrides the list.
-# The system's Python comes first, because distributions build it with profile-guided optimization, which makes it a third faster.
-PYTHONS := $(if $(PYTHON),$(PYTHON),/usr/bin/python3 python3 python3.11 python3.12 python3.13 python3.14 python python3.15)
+PYTHONS := $(if $(PYTHON),$(PYTHON),python3.14 python3 python python3.15)
 # rocksdict has neither a wheel for a newer Python nor a source distribution. client/holdfast/runtime/extras.py repeats the version.
 CAN_RUN_SERVER := -c 'import sys; sys.exit(sys.version_info[:2] > (3, 14))'
-SERVER_REMEDY := The server, the demo and the tests need Python 3.11 to 3.14: remove $(VENV), and run: make install PYTHON=python3.14
+SERVER_REMEDY := The server, the demo and the tests need Python 3.14: remove $(VENV), and run: make install PYTHON=python3.14
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 DEVELOPMENT_PACKAGES := --editable '.[server,ledger]' --editable ./jepsen_like --group dev
 # A message file for the demo, as in `make demo MESSAGES=file.csv`.
@@ -34,7 +33,7 @@ NEWEST_PYTEST := HOLDFAST_TEST_WITHOUT=mysql,mariadb,pgbouncer $(VENV)/newest/bi
 # The duration of `make torture`. Raise it for an overnight run.
 TORTURE_MINUTES ?= 10
 # `make bench-publish` runs on this interpreter, in its own virtual environment.
-OPTIMIZED ?= /usr/bin/python3
+OPTIMIZED ?= python3.14
 OPTIMIZED_VENV ?= .venv-optimized
 # `$(call write,SCRIPT,FILE)` saves the output of a script. Unlike a plain redirection, it keeps the file if the script fails.
 write = text=$$($(BIN)/python $(1)) && printf '%s\n' "$$text" >$(2)
@@ -162,7 +161,7 @@ soak: $(VENV)/.ready-to-develop ## run a mixed load with leader kills for 45 min
 bench: $(VENV)/.ready-to-measure ## measure lock cycles and latency beside etcd and Redis (ARGS=--quick)
 	$(BIN)/python bench/run.py $(ARGS)
 
-# Published figures are measured on a Python built with profile-guided optimization, such as Debian's.
+# Published figures are measured on a Python built with profile-guided optimization, as those of most distributions and of conda-forge are.
 # A run in which one part fails still publishes the others, so the plots are redrawn in either case.
 bench-publish: ## run the whole benchmark and rewrite the figures in the manual; use an idle machine (ARGS="--only payments")
 	@$(MAKE) --no-print-directory VENV=$(OPTIMIZED_VENV) PYTHON="$(OPTIMIZED)" $(OPTIMIZED_VENV)/.ready-to-measure
@@ -214,33 +213,30 @@ audit: $(VENV)/.ready-to-develop ## look up known vulnerabilities of the pinned 
 $(BIN)/python:
 	@found=; \
 	for candidate in $(PYTHONS); do \
-	  if "$$candidate" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; \
+	  if "$$candidate" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; \
 	  then found="$${found:-$$candidate}"; else continue; fi; \
 	  if "$$candidate" $(CAN_RUN_SERVER); then found="$$candidate"; break; fi; \
 	done; \
 	if [ -z "$$found" ]; then \
-	  echo "make: no Python of 3.11 or later with the venv module was found (tried: $(PYTHONS))." >&2; \
+	  echo "make: no Python of 3.14 or later with the venv module was found (tried: $(PYTHONS))." >&2; \
 	  echo "make: install one, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python3" >&2; \
 	  exit 2; \
 	fi; \
 	echo "Setting up $(VENV) with $$("$$found" --version)"; \
 	"$$found" -m venv $(VENV)
 
-# An old environment may contain this project under the distribution name `holdfast`. Uninstall that, because it owns the same command.
 $(VENV)/.ready-to-run: pyproject.toml constraints.txt client/holdfast/_version.py | $(BIN)/python
 	@echo "Installing Holdfast into $(VENV)"
-	@if [ -n "$$(find $(VENV)/lib -maxdepth 3 -name 'holdfast-[0-9]*.dist-info')" ]; then \
-	  $(BIN)/python -m pip uninstall --quiet --yes holdfast; fi
 	@if $(BIN)/python $(CAN_RUN_SERVER); then $(PIP_INSTALL) --editable '.[server,ledger]'; else \
 	  $(PIP_INSTALL) --editable '.[cli,ledger]' \
 	  && echo "make: installed the client, the command and the ledger, but not the server. $(SERVER_REMEDY)" >&2; fi
 	@touch $@
 
-# `--group` needs pip 25.1. uv installs the group a minute faster, but ignores pip's configuration, so pip takes over if uv fails.
+# uv installs the group a minute faster, but ignores pip's configuration, so pip takes over if uv fails.
 $(VENV)/.ready-to-develop: $(VENV)/.ready-to-run pyproject.toml constraints.txt jepsen_like/pyproject.toml
 	@$(BIN)/python $(CAN_RUN_SERVER) || { echo "make: $(SERVER_REMEDY)" >&2; exit 2; }
 	@echo "Installing the tools for tests and checks into $(VENV)"
-	@$(PIP_INSTALL) 'pip>=25.1' uv
+	@$(PIP_INSTALL) uv
 	@$(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --constraint constraints.txt $(DEVELOPMENT_PACKAGES) \
 	  || $(PIP_INSTALL) $(DEVELOPMENT_PACKAGES)
 	@touch $@

@@ -71,7 +71,7 @@ class CheckoutTests(StoreTestCase):
     def test_recheck_repeats_a_booking_that_the_database_has_lost(self) -> None:
         with patch("billing.payments.pay"):
             self.check_out()
-        backup = transaction.savepoint()
+        backup = transaction.savepoint_create()
         sweep()
         transaction.savepoint_rollback(backup)
         sweep()
