@@ -95,7 +95,7 @@ def read_proportional_mib(pid: int) -> float:
     """Return the PSS of a process, which divides shared pages among their users, or 0 if it has ended. This takes milliseconds."""
     try:
         rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0.0
     return sum(map(int, re.findall(r"\nPss:\s*(\d+) kB", rollup))) / 1024
 
@@ -110,7 +110,7 @@ def _stat(pid: int) -> list[str] | None:
     """The fields behind the name, from the state on. None: there is no such process any more."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
 
 
@@ -290,7 +290,7 @@ def _commit() -> str:
     try:
         commit = subprocess.check_output([*git, "rev-parse", "--short=12", "HEAD"], text=True)  # noqa: S603 - a fixed command
         changes = subprocess.check_output([*git, "status", "--porcelain", "--", "*.py"])  # noqa: S603 - a fixed command
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
     return commit.strip() + ("-dirty" if changes else "")
 

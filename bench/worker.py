@@ -117,7 +117,7 @@ def serve_parent(pipe: Connection, parent_end: Connection, *arguments: Any) -> N
     try:
         while True:
             pipe.send(worker.run_window(**pipe.recv()))
-    except (EOFError, ConnectionError):  # the parent has exited
+    except EOFError, ConnectionError:  # the parent has exited
         os._exit(0)
 
 

@@ -147,7 +147,7 @@ class NodeApi:
                 method, self.cluster.url(node) + path, **options
             ) as reply:
                 return reply.status, await reply.json(content_type=None)
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return 503, None
 
 

@@ -49,7 +49,7 @@ def exists(name: str) -> bool:
     """Return whether a dotted name leads to a module or an object of the installed version."""
     try:
         pkgutil.resolve_name(name)
-    except (AttributeError, ImportError, ValueError):
+    except AttributeError, ImportError, ValueError:
         return False
     return True
 

@@ -17,7 +17,7 @@ import json
 import pkgutil
 import re
 import textwrap
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
 import msgspec
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from pathlib import Path
 
-Need: TypeAlias = Literal["there", "optional", "required", "always"]
+type Need = Literal["there", "optional", "required", "always"]
 """Callers must pass a `required` member, may pass an `optional` one, and always receive an `always` one. Others are `there`."""
-Part: TypeAlias = dict[str, dict[str, Need]]
-Surface: TypeAlias = dict[str, Part]
+type Part = dict[str, dict[str, Need]]
+type Surface = dict[str, Part]
 
 RECORD: Final = "tests/fixtures/surface/latest-release.json"
 ENTERED: Final = ("__aenter__", "__enter__", "__aiter__", "__iter__", "__call__")
@@ -149,7 +149,7 @@ def _assigned_attributes(value: type) -> list[str]:
     """Return the attributes that the constructor of a class assigns, such as the `holders` of `NotAcquired`."""
     try:
         source = inspect.getsource(vars(value)["__init__"])
-    except (KeyError, OSError, TypeError):  # the constructor is inherited or generated
+    except KeyError, OSError, TypeError:  # the constructor is inherited or generated
         return []
     return [
         node.attr

@@ -1,4 +1,4 @@
-# Runs `.ci/run --all`, and the fast tier on every supported Python.
+# Runs `.ci/run --all`, and the fast tier on a plain Ubuntu.
 name: CI
 
 on:
@@ -13,17 +13,13 @@ jobs:
   fast-tier:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: make test PYTHON=python
 
   all:
@@ -31,7 +27,7 @@ jobs:
     timeout-minutes: 240
     # The tests run as root in Debian, because they create network namespaces and need Debian's Chromium and PostgreSQL.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged
     steps:
       # The upgrade tests check out earlier releases, so they need the whole history.
@@ -40,7 +36,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       # micromamba installs MySQL, which Debian does not package, a current Go, and the newest supported Python.
       - uses: mamba-org/setup-micromamba@v2
         with:

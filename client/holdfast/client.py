@@ -27,8 +27,6 @@ from holdfast.locking.core import ClientCores
 from holdfast.locking.decorator import (
     LockedFunction,
     OnHeld,
-    P,
-    R,
     lock_async_context_manager,
     locked_options,
     parse_locked_templates,
@@ -312,7 +310,7 @@ class AsyncClient(ClusterCalls):
         return Election(self, name)
 
     @overload
-    def locked(
+    def locked[**P, R](
         self,
         templates: str | Sequence[str],
         *,
@@ -321,7 +319,7 @@ class AsyncClient(ClusterCalls):
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]: ...
 
     @overload
-    def locked(
+    def locked[**P, R](
         self,
         templates: str | Sequence[str],
         *,
@@ -329,7 +327,7 @@ class AsyncClient(ClusterCalls):
         **keywords: Unpack[LockKeywords],
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R | None]]]: ...
 
-    def locked(
+    def locked[**P, R](
         self,
         templates: str | Sequence[str],
         *,
@@ -384,7 +382,7 @@ class AsyncClient(ClusterCalls):
 
         return LockDecorator(decorate)
 
-    def once(
+    def once[**P, R](
         self, key: str, **keywords: Unpack[OnceKeywords]
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
         """Decorate an `async def` so that it takes effect once for each key. Duplicate calls return the stored result.
@@ -428,7 +426,7 @@ class AsyncClient(ClusterCalls):
 
         return self._build_once_decorator(key, OnceFunction, keywords)
 
-    def payment(
+    def payment[**P](
         self,
         key: str,
         *,
@@ -471,7 +469,7 @@ class AsyncClient(ClusterCalls):
         options = {"find": find, "book": book, "resend_for": resend_for, **keywords}
         return self._build_once_decorator(key, PaymentFunction, options)
 
-    def _build_once_decorator(
+    def _build_once_decorator[**P, R](
         self, key: str, kind: type[OnceFunction], keywords: Any
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
         from holdfast.once import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, check_store_and_key
@@ -498,7 +496,7 @@ class AsyncClient(ClusterCalls):
 
         return LockDecorator(decorate)
 
-    async def settle(
+    async def settle[**P, R](
         self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R | NotDone:
         """Run `recover` of a `once` handler under its locks, and store the recovered result. The handler itself never runs.

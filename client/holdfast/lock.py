@@ -10,7 +10,7 @@ import asyncio
 import weakref
 from contextvars import ContextVar
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
 from holdfast.options import Inherited, override_wait
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import ClientHold
 
-G = TypeVar("G", bound="Grant")
 
 LISTED_ENTRIES_MAX: Final = 256
 _listed: Final[ContextVar[tuple[weakref.ref[LockEntry], ...]]] = ContextVar(
@@ -233,7 +232,7 @@ class SharableLock(ActsWhenUsed):
 
 
 @detect_unawaited_calls
-class Lock(SharableLock, Generic[G]):
+class Lock[G: Grant](SharableLock):
     """A lock for `async with`, created by `AsyncClient.lock`.
 
     Any number of callers may share the object. Each of them acquires the lock anew.

@@ -10,7 +10,7 @@ import inspect
 import math
 from dataclasses import fields, replace
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeAlias, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypedDict
 
 from holdfast import wire
 from holdfast.protocol import bodies
@@ -26,12 +26,11 @@ if TYPE_CHECKING:
 
     from holdfast.grant import Grant
 
-Mode: TypeAlias = Literal["exclusive", "shared"]
-OnUnclean: TypeAlias = Literal["grant", "delay", "refuse"]
-CallbackWrapper: TypeAlias = "Callable[[Callable[..., object]], Callable[..., object]]"
+Mode = Literal["exclusive", "shared"]
+OnUnclean = Literal["grant", "delay", "refuse"]
+type CallbackWrapper = Callable[[Callable[..., object]], Callable[..., object]]
 """A function that adapts the user's callbacks, as the blocking API does to run them on threads."""
 
-C = TypeVar("C", bound="Callable[..., object]")
 
 WAIT_OPTIONS_CACHE_SIZE: Final = 64
 """The number of cached option objects for locks that set only `wait`."""
@@ -316,7 +315,7 @@ def _wait_only_options(wait: float) -> LockOptions:
     return LockOptions(wait=wait)
 
 
-def document_lock_options(call: C) -> C:
+def document_lock_options[C: Callable[..., object]](call: C) -> C:
     """Decorate a method so that `help()` and `inspect.signature` list every lock option instead of `**keywords`."""
     signature = inspect.signature(call)
     own = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]

@@ -111,9 +111,8 @@ def process_owner() -> str:
 
 def _unpickle_settings(values: dict[str, Any]) -> Settings:
     tls = values["tls"]
-    return Settings(
-        **(values | {"tls": None if tls is None else tls_context(**tls), "is_copy": True})
-    )
+    replaced: dict[str, Any] = {"tls": None if tls is None else tls_context(**tls), "is_copy": True}
+    return Settings(**(values | replaced))
 
 
 @dataclass(frozen=True, slots=True)

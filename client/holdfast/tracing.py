@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast._version import __version__
 from holdfast.errors import AlreadyDone, InDoubt, NotAcquired, Pending
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
 __all__ = ["instrument", "uninstrument"]
 
-T = TypeVar("T")
 
 _CANCELLATIONS: Final = (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt)
 
@@ -86,14 +85,14 @@ class SpanRecorder:
                 raise
 
     @contextlib.contextmanager
-    def trace_once(
+    def trace_once[T](
         self, begin: Callable[[Callable[[str], object]], T], keys: tuple[str, ...]
     ) -> Iterator[T]:
         """Run a block in the span of a `once` call. Yield what `begin` returns for a function that records the span's outcome."""
         with self._record_span("holdfast.once", keys) as span:
             yield begin(functools.partial(span.set_attribute, "holdfast.outcome"))
 
-    async def trace_wait(self, request: Awaitable[T], keys: tuple[str, ...]) -> T:
+    async def trace_wait[T](self, request: Awaitable[T], keys: tuple[str, ...]) -> T:
         """Await a request that may queue for its keys, in a wait span."""
         with self._record_span("holdfast.wait", keys):
             return await request

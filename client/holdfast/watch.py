@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from holdfast import errors, wire
 from holdfast.connection import retry
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from holdfast.connection.transport import EventFeed, Transport
     from holdfast.runtime.clock import Clock
 
-Event: TypeAlias = Record | Restarted
+Event = Record | Restarted
 
 IDLE_TIMEOUT_SECONDS: Final = 25.0
 """The silence after which any feed counts as dead. A node's feed ends sooner, when it misses a heartbeat."""
@@ -211,7 +211,7 @@ class Watch:
             records = await feed.read(IDLE_TIMEOUT_SECONDS)
         except errors.NoLongerKept as error:
             self._handle_lost_events(error.detail, error.first_revision)
-        except (NoResponse, errors.Refused):
+        except NoResponse, errors.Refused:
             self._fail_over()
         except Exception:
             self._fail_over()  # the feed may have consumed events that it could not parse

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from sqlalchemy.exc import DBAPIError
 
@@ -81,7 +81,6 @@ _LOCK_TIMEOUT_ADVICE: Final = (
     f"the message again. If the transaction is the caller's own, as after a fence guard, {OWN_LOCK_REMEDY}"
 )
 
-Result = TypeVar("Result")
 
 Target = str | Path | SqlUrl | SqlEngine
 """The ways to name a ledger's database: a SQLite path, or a SQLAlchemy URL or engine."""
@@ -159,18 +158,18 @@ class Database:
             return None
         return self._backend.explain_denial(driver_errors.describe_driver_error(error))
 
-    def write_txn(self, work: Callable[[Connection], Result]) -> Result:
+    def write_txn[Result](self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` in one transaction and commit it. `work` may run several times, of which one takes effect.
 
         Raises what `work` raises, with no effect; the driver's error (as SQLAlchemy wraps it), with no effect; `CommitUnknown`.
         """
         return self._run_with_retries(work, is_read_only=False)
 
-    def read_txn(self, work: Callable[[Connection], Result]) -> Result:
+    def read_txn[Result](self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` in a read transaction whose statements all see the same snapshot."""
         return self._run_with_retries(work, is_read_only=True)
 
-    def scan_txn(self, work: Callable[[Connection], Result]) -> Result:
+    def scan_txn[Result](self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` like `read_txn`, with the long deadline for statements that read a whole table."""
         # Set after the transaction has begun, so that a server that already hangs is noticed as early as in other calls.
         options = {deadlines.DEADLINE_OPTION: SCAN_SECONDS}
@@ -194,7 +193,7 @@ class Database:
         # On SQLite, a transaction that begins as a writer would wait before the timeout is set.
         self._run_with_retries(hurry, is_read_only=self.dialect == "sqlite")
 
-    def _run_with_retries(
+    def _run_with_retries[Result](
         self, work: Callable[[Connection], Result], *, is_read_only: bool
     ) -> Result:
         last_start = BootClock.now() + self._retry_seconds
@@ -224,7 +223,7 @@ class Database:
                 ):
                     raise
 
-    def _run_transaction(
+    def _run_transaction[Result](
         self, work: Callable[[Connection], Result], *, is_read_only: bool
     ) -> Result:
         options = self._backend.build_options(is_read_only=is_read_only)

@@ -58,7 +58,6 @@ if TYPE_CHECKING:
 
     from holdfast.fencing import Stale
     from holdfast_ledger.arguments import FencedGrant
-    from holdfast_ledger.database import Result
 
 
 PAGE_SIZE: Final = 1000
@@ -351,7 +350,7 @@ class Ledger:
             keys, row.fence, lambda db: post_booking(db, row, keys, exist_ok=exist_ok)
         )
 
-    def _write_fenced(
+    def _write_fenced[Result](
         self, keys: Sequence[str], fence: int, write: Callable[[Connection], Result]
     ) -> Result:
         """Raise the floor and run `write` in one transaction, unless that would wait for the caller's own guard.

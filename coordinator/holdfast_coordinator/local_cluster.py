@@ -202,7 +202,7 @@ class LocalCluster:
                     async with http.get(f"{self.url(name)}/readyz") as response:
                         if response.status == 200:
                             return
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     pass  # not listening yet: that is what this loop waits for
                 await asyncio.sleep(POLL_SECONDS)
         raise LocalClusterError(f"node {name} is not ready: {self._read_log_tail(name)}")

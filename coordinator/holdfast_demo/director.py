@@ -225,7 +225,7 @@ class DemoDirector:
                 await worker.kill()
             self._on_change(self.state)
         if failure is not None:
-            raise DemoError(failure)  # inside `except*`, Python 3.11.2 would wrap it in a group
+            raise DemoError(failure)
 
     async def _relay_webhooks_until_finished(self) -> None:
         provider = ProviderClient(self._provider_url)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from holdfast_demo.faults import Fault, Step
 from holdfast_demo.messages.message_store import Entry, Message, Order
@@ -25,7 +25,7 @@ class Position(NamedTuple):
     order: Order
 
 
-Gate: TypeAlias = Callable[[Position, Step], Fault | None]
+type Gate = Callable[[Position, Step], Fault | None]
 """Reports that a delivery has reached a step, and returns the fault to inject. Blocks, so it runs in a thread."""
 
 

@@ -224,7 +224,7 @@ def sign(event: bytes) -> str:
 class Endpoint(BaseHTTPRequestHandler):
     """One request to the mock."""
 
-    server: "Server"
+    server: Server
     timeout = 60
 
     def do_GET(self) -> None:

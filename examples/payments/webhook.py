@@ -19,7 +19,7 @@ def handle(body: bytes, signature: str) -> HTTPStatus:
     """Process one event. Stripe delivers it again unless the status is 2xx."""
     try:
         subject = stripe.Webhook.construct_event(body, signature, SECRET).data.object
-    except (ValueError, stripe.SignatureVerificationError):
+    except ValueError, stripe.SignatureVerificationError:
         return HTTPStatus.BAD_REQUEST
     try:
         for order in read_orders(subject):

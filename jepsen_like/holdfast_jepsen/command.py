@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Parse the command line, run the subcommand, and return the exit code."""
     try:
         return _run(_parse_arguments(arguments))
-    except (KeyboardInterrupt, asyncio.CancelledError):  # SIGTERM cancels a live run
+    except KeyboardInterrupt, asyncio.CancelledError:  # SIGTERM cancels a live run
         print("holdfast-jepsen: interrupted", file=sys.stderr)
     except ModuleNotFoundError as error:
         install = install_command("server,ledger")

@@ -6,12 +6,11 @@ The simulator uses no other source of randomness. The algorithm is SplitMix64 (S
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-T = TypeVar("T")
 _MASK = (1 << 64) - 1
 
 
@@ -51,11 +50,11 @@ class Rng:
         """Return True with the given probability."""
         return (self.bits() >> 11) / 9007199254740992.0 < probability
 
-    def choice(self, items: Sequence[T]) -> T:
+    def choice[T](self, items: Sequence[T]) -> T:
         """Return a random element of `items`."""
         return items[self.bits() % len(items)]
 
-    def sample(self, items: Sequence[T], count: int) -> list[T]:
+    def sample[T](self, items: Sequence[T], count: int) -> list[T]:
         """Return up to `count` elements of `items`, drawn without replacement, in random order."""
         rest = list(items)
         return [rest.pop(self.bits() % len(rest)) for _ in range(min(count, len(rest)))]

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import psycopg
 import pytest
@@ -21,31 +20,18 @@ if TYPE_CHECKING:
 UNPROTECTED = "begin a transaction first"
 
 
-class AsPython312(sqlite3.Connection):
-    """A connection that imitates the `autocommit=True` of Python 3.12, for tests on Python 3.11."""
-
-    autocommit = True
-    isolation_level = ""
-
-
 class Unseen(sqlite3.Connection):
     """A connection that hides its autocommit mode, as aiosqlite does."""
 
     isolation_level = ""
 
 
-def as_python_312(path: Path) -> sqlite3.Connection:
-    if sys.version_info >= (3, 12):
-        return sqlite3.connect(path, autocommit=True)
-    return sqlite3.connect(path, isolation_level=None, factory=AsPython312)
-
-
 def test_sqlite_autocommit_connection_is_refused_and_no_token_is_recorded(tmp_path: Path) -> None:
     """A fencing token check must refuse a sqlite3 connection with `autocommit=True` outside a transaction.
 
-    Since Python 3.12, that option overrides `isolation_level`, so looking at `isolation_level` alone would miss it.
+    That option overrides `isolation_level`, so looking at `isolation_level` alone would miss it.
     """
-    connection = as_python_312(tmp_path / "db")
+    connection = sqlite3.connect(tmp_path / "db", autocommit=True)
     guard = DbapiGuard(sqlite3)
     guard.create(connection)
     with pytest.raises(RuntimeError, match=UNPROTECTED):
@@ -61,10 +47,9 @@ def test_sqlite_autocommit_connection_is_refused_and_no_token_is_recorded(tmp_pa
 def test_sqlite_implicit_transaction_is_accepted(tmp_path: Path) -> None:
     """A fencing token check needs a transaction, and must accept one that sqlite3 begins implicitly.
 
-    sqlite3 does so with `autocommit=False` since Python 3.12, and at the first INSERT in earlier versions.
+    sqlite3 does so with `autocommit=False`.
     """
-    how: dict[str, Any] = {"autocommit": False} if sys.version_info >= (3, 12) else {}
-    connection = sqlite3.connect(tmp_path / "db", **how)
+    connection = sqlite3.connect(tmp_path / "db", autocommit=False)
     guard = DbapiGuard(sqlite3)
     guard.create(connection)
     connection.commit()

@@ -255,7 +255,7 @@ def sweep_blocking(
             try:
                 with other.lock(key, wait=patience):
                     pass
-            except (holdfast.InDoubt, holdfast.AlreadyDone):
+            except holdfast.InDoubt, holdfast.AlreadyDone:
                 assert call in (once, once_task)
             except holdfast.NotAcquired:
                 return True

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import selectors
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from contextlib import AbstractAsyncContextManager
-
-T = TypeVar("T")
 
 
 class _PollingSelector(selectors.DefaultSelector):
@@ -86,7 +84,7 @@ def running_loop() -> SteppedLoop:
     return loop
 
 
-def run_stepped(main: Coroutine[Any, Any, T]) -> T:
+def run_stepped[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a new stepped loop, and fail if a callback or a background task raised."""
     unhandled: list[dict[str, Any]] = []
     with asyncio.Runner(loop_factory=SteppedLoop) as runner:

@@ -6,15 +6,13 @@ snapshot has the same effect on a real server: an insert meets and locks the row
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     import pytest
     from sqlalchemy import Connection
-
-T = TypeVar("T")
 
 
 def _take_snapshot(connection: Connection) -> None:
@@ -26,7 +24,7 @@ def _take_snapshot(connection: Connection) -> None:
     connection.exec_driver_sql("START TRANSACTION WITH CONSISTENT SNAPSHOT")
 
 
-def commit_unseen_before(
+def commit_unseen_before[T](
     monkeypatch: pytest.MonkeyPatch, owner: object, name: str, rival: Callable[[], T]
 ) -> list[T]:
     """Run `rival` at the next call of `owner.name`, whose transaction does not see it. The returned list gets its result.

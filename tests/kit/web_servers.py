@@ -87,6 +87,4 @@ def build_uwsgi_command() -> list[str]:
         result = subprocess.run([script], capture_output=True, text=True, check=False)  # noqa: S603 - our script
         if result.returncode != 0:
             cannot_run("uwsgi", f"{script.name}: {result.stderr.strip()[-300:]}")
-    command = ["env", f"LD_LIBRARY_PATH={UWSGI}", str(UWSGI / "uwsgi")]
-    plugins = [f"--plugin={each}" for each in UWSGI.glob("*_plugin.so")]
-    return [*command, *plugins, f"--virtualenv={sys.prefix}"]
+    return [str(UWSGI / "uwsgi"), f"--virtualenv={sys.prefix}"]

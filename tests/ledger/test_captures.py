@@ -157,7 +157,7 @@ def test_only_one_of_concurrent_conflicting_captures_is_booked(
         start.wait()
         try:
             ledger.capture(worker, **request)
-        except (Duplicate, CaptureRefused):
+        except Duplicate, CaptureRefused:
             return False
         return True
 

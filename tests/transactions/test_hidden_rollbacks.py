@@ -57,7 +57,7 @@ def test_savepoint_rollback_discards_only_the_later_results(shop):
     collect, alias = shop.define(), shop.database.alias
     with shop.database.begin():
         collect("before")
-        savepoint = db.transaction.savepoint(alias)
+        savepoint = db.transaction.savepoint_create(alias)
         collect("o")
         collect("again")
         db.transaction.savepoint_rollback(savepoint, alias)

@@ -195,9 +195,9 @@ def test_data_directory_of_each_format_level_is_readable_offline(
     found = verification.read_verified_journal(directory)
     assert (found.cluster, found.node, found.torn_bytes) == ("kept", node, 0)
     with opened_snapshot(directory) as (index, machine):
-        for command, at, _ in found.entries:
-            if at > index and command[:1] == messages.ENTRY_APPLICATION:
-                machine.apply(decode_entry(command[1:]))
+        for entry, at, _ in found.entries:
+            if at > index and entry[:1] == messages.ENTRY_APPLICATION:
+                machine.apply(decode_entry(entry[1:]))
         assert machine.level == level
         check_kept_state(machine, level, release, ("stored", "journal"))
         machine.apply(Entry(0, 0, level=HIGHEST_LEVEL))

@@ -196,7 +196,7 @@ class _System:
         for pid in members.read_text().split():
             try:
                 status = Path("/proc", pid, "status").read_text()
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 continue  # a child of systemd that has just ended
             if f"\nPPid:\t{self._unshare.pid}\n" in status:
                 return int(pid)

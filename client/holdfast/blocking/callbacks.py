@@ -5,23 +5,21 @@ from __future__ import annotations
 import asyncio
 import functools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, ParamSpec
+from typing import TYPE_CHECKING
 
 from holdfast.runtime.threads import CALLBACK_EXECUTOR
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-P = ParamSpec("P")
 
-
-def wrap_threaded_callback(callback: Callable[P, object] | None) -> Callable[P, object] | None:
+def wrap_threaded_callback[**P](callback: Callable[P, object] | None) -> Callable[P, object] | None:
     """Wrap a callback so that it runs on a worker thread instead of the event loop, passing None through."""
     return None if callback is None else ThreadedCallback(callback)
 
 
 @dataclass(frozen=True)
-class ThreadedCallback(Generic[P]):
+class ThreadedCallback[**P]:
     """A wrapper that runs a callback on a worker thread. Unlike a closure, it can be pickled."""
 
     callback: Callable[P, object]

@@ -8,7 +8,7 @@ import functools
 import math
 import weakref
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.context import call_with_value
@@ -18,7 +18,6 @@ from holdfast.sessions.evidence import moments
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-F = TypeVar("F", bound="Callable[..., object]")
 
 _delegating: Final[contextvars.ContextVar[tuple[weakref.ref[asyncio.Task[Any]], int] | None]] = (
     contextvars.ContextVar("holdfast delegating task", default=None)
@@ -38,7 +37,7 @@ def find_lookup_moment() -> float:
     return math.inf if lookup is None or find_running_task() else lookup[1]
 
 
-def acts_for_task(method: F) -> F:
+def acts_for_task[F: Callable[..., object]](method: F) -> F:
     """Decorate a blocking method to remember the asyncio task that accessed the method, even if another thread runs the call.
 
     In `await asyncio.to_thread(hf.acquire_lock, key)`, only the attribute access runs in the task itself. The call runs

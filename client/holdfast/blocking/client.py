@@ -34,8 +34,6 @@ from holdfast.keys.key_validation import to_key_tuple
 from holdfast.locking.decorator import (
     LockedFunction,
     OnHeld,
-    P,
-    R,
     lock_context_manager,
     locked_options,
     parse_locked_templates,
@@ -224,7 +222,7 @@ class Client(BlockingClusterCalls):
         return BlockingElection(self, name)
 
     @overload
-    def locked(
+    def locked[**P, R](
         self,
         templates: str | Sequence[str],
         *,
@@ -233,7 +231,7 @@ class Client(BlockingClusterCalls):
     ) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
 
     @overload
-    def locked(
+    def locked[**P, R](
         self,
         templates: str | Sequence[str],
         *,
@@ -242,7 +240,7 @@ class Client(BlockingClusterCalls):
     ) -> Callable[[Callable[P, R]], Callable[P, R | None]]: ...
 
     @share_docstring(AsyncClient.locked)
-    def locked(
+    def locked[**P, R](
         self,
         templates: str | Sequence[str],
         *,
@@ -276,7 +274,7 @@ class Client(BlockingClusterCalls):
         return LockDecorator(decorate)
 
     @share_docstring(AsyncClient.once)
-    def once(
+    def once[**P, R](
         self, key: str, **keywords: Unpack[OnceKeywords]
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         """Decorate a blocking function so that it takes effect once for each key. Duplicate calls return the stored result.
@@ -288,7 +286,7 @@ class Client(BlockingClusterCalls):
         return self._build_once_decorator(key, OnceFunction, keywords)
 
     @share_docstring(AsyncClient.payment)
-    def payment(
+    def payment[**P](
         self,
         key: str,
         *,
@@ -303,7 +301,7 @@ class Client(BlockingClusterCalls):
         options = {"find": find, "book": book, "resend_for": resend_for, **keywords}
         return self._build_once_decorator(key, PaymentFunction, options)
 
-    def _build_once_decorator(
+    def _build_once_decorator[**P, R](
         self, key: str, kind: type[OnceFunction], keywords: Any
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         from holdfast.once import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, check_store_and_key
@@ -332,7 +330,9 @@ class Client(BlockingClusterCalls):
         return LockDecorator(decorate)
 
     @share_docstring(AsyncClient.settle)
-    def settle(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | NotDone:
+    def settle[**P, R](
+        self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R | NotDone:
         """Call a `once` handler's `recover` callback under its locks, and store the result. The handler itself never runs."""
         from holdfast.once import find_once_function
 

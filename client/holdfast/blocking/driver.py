@@ -27,7 +27,7 @@ A lock has three parties:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from holdfast import tracing
 from holdfast.blocking.calling_task import find_calling_task
@@ -67,21 +67,18 @@ if TYPE_CHECKING:
     from holdfast.wire import AttemptMark
 
 
-T = TypeVar("T")
-
-
 class EventLoopThread(Protocol):
     """The part of `LoopThread` that the driver uses."""
 
     guard: WriteGuard
     is_stopped: bool
 
-    def run_coroutine(
+    def run_coroutine[T](
         self, work: Coroutine[Any, Any, T], undo_result: Callable[[T], object] = ...
     ) -> T:
         """Run a coroutine on the event loop and block until it returns."""
 
-    def call_soon(self, what: Callable[[T], object], value: T) -> None:
+    def call_soon[T](self, what: Callable[[T], object], value: T) -> None:
         """Schedule `what(value)` on the event loop without waiting."""
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from holdfast.blocking.lock import driver_and_holder
 from holdfast.grant import hold_of, running_grant
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import ClientHold
 
-R = TypeVar("R")
-
 
 class LockScope:
     """Runs a function that may acquire a lock, and guarantees that the lock is released when the function ends.
@@ -47,7 +45,7 @@ class LockScope:
     def __init__(self) -> None:
         self._hold: ClientHold | None = None
 
-    def run(self, work: Callable[..., R], *args: Any) -> R:
+    def run[R](self, work: Callable[..., R], *args: Any) -> R:
         """Call `work`, and release the lock that `work` acquired. Raise `LockLost` if `work` returned but the lock was lost."""
         try:
             result = work(*args)

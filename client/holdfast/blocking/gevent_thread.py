@@ -19,7 +19,7 @@ import os
 import weakref
 from _queue import Empty, SimpleQueue  # the native queue: gevent replaces the one in `queue`
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import gevent
 from gevent import monkey
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     import socket
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 START_SECONDS: Final = 10.0
 """How long the first call waits for the native thread to create its event loop."""
@@ -51,7 +50,7 @@ NATIVE_CALLS_MAX: Final = 32
 """The size of the hub's pool of native threads: one for each thread of a SQL store, so that no renewal queues, and more for DNS."""
 
 
-class HubResult(Generic[T]):
+class HubResult[T]:
     """A value that any thread delivers to one waiting greenlet. Only the first `put` counts."""
 
     def __init__(self) -> None:
@@ -145,7 +144,7 @@ class HubEventLoop(asyncio.SelectorEventLoop):
             sock.close()
         self._sockets.clear()
 
-    def run_in_executor(
+    def run_in_executor[T](
         self, executor: object, work: Callable[..., T], *arguments: object
     ) -> asyncio.Future[T]:
         """Run a user callback or a DNS lookup in a greenlet. Raise `RuntimeError` if too many are unfinished."""
@@ -163,7 +162,7 @@ class HubEventLoop(asyncio.SelectorEventLoop):
         self._unfinished += 1
         return done
 
-    def _run_and_report(self, call: Callable[[], T], done: asyncio.Future[T], pid: int) -> None:
+    def _run_and_report[T](self, call: Callable[[], T], done: asyncio.Future[T], pid: int) -> None:
         if pid != os.getpid():
             return  # the greenlet was inherited through a fork before it started
         try:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Generator
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from holdfast.runtime import forks
 from holdfast.runtime.durations import Duration, to_seconds
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.runtime.iterators import ResumableIterator
 
-T = TypeVar("T")
-
 
 class SerialCalls:
     """Runs the calls of one iterator on the event loop thread. A call begins after an interrupted one has finished its cleanup."""
@@ -34,11 +32,11 @@ class SerialCalls:
         self._thread = thread
         self._running: asyncio.Task[Any] | None = None
 
-    def run(self, call: Callable[[], Awaitable[T]], seconds: float | None = None) -> T | None:
+    def run[T](self, call: Callable[[], Awaitable[T]], seconds: float | None = None) -> T | None:
         """Return the result of `call`, or cancel it and return None after `seconds`."""
         return self._thread.run_coroutine(self._run_in_turn(call, seconds))
 
-    async def _run_in_turn(
+    async def _run_in_turn[T](
         self, call: Callable[[], Awaitable[T]], seconds: float | None
     ) -> T | None:
         while self._running is not None and self._running.cancelling():
@@ -49,7 +47,7 @@ class SerialCalls:
         finally:
             self._running = None
 
-    async def _run_with_timeout(
+    async def _run_with_timeout[T](
         self, call: Callable[[], Awaitable[T]], seconds: float | None
     ) -> T | None:
         if seconds is None:
@@ -61,7 +59,7 @@ class SerialCalls:
             return None
 
 
-class BlockingIterator(Generator[T, None, None]):
+class BlockingIterator[T](Generator[T]):
     """The blocking form of a `ResumableIterator`. After an exception or a `timeout`, iterating again continues."""
 
     def __init__(

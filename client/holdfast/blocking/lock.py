@@ -6,7 +6,7 @@ A thread cannot be cancelled. If the lock is lost, `on_lost` is called, `grant.r
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, Never, Protocol, TypeVar
+from typing import TYPE_CHECKING, Never, Protocol
 
 from holdfast.blocking.calling_task import acts_for_task
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.options import LockOptions
     from holdfast.runtime.contexts import ThreadHolderIdentity
-
-G = TypeVar("G", bound=Grant)
 
 
 class LockClientProtocol(Protocol):
@@ -40,7 +38,7 @@ def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, Threa
 
 
 @share_docstring(Lock)
-class BlockingLock(SharableLock, Generic[G]):
+class BlockingLock[G: Grant](SharableLock):
     """A lock for `with`, created by `Client.lock`."""
 
     _truth_remedy = "it acquires nothing until it is entered; write `with client.lock(key):` or `if client.acquire_lock(key):`"
@@ -103,8 +101,8 @@ class BlockingLock(SharableLock, Generic[G]):
         # No call may follow the grant, not even `cast`: a signal handler that raises in it would strand the lock.
         reentries = entry.hold.reentries
         if reentries is not None and entry in reentries.grants:
-            return reentries.grants[entry]  # type: ignore[return-value]  # as below
-        return entry.hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
+            return reentries.grants[entry]  # type: ignore[no-any-return]  # as below
+        return entry.hold.grant  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
 
     def __exit__(
         self,

@@ -22,7 +22,7 @@ import math
 import threading
 import weakref
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.blocking.driver import BlockingDriver
 from holdfast.blocking.grant import make_grant_factory
@@ -52,8 +52,6 @@ if TYPE_CHECKING:
     ResultOrError = tuple[Any, BaseException | None]
     ResultQueue = SimpleQueue[ResultOrError] | HubResult[ResultOrError]
 
-
-T = TypeVar("T")
 
 SHUTDOWN_SECONDS: Final = 10.0
 """How long closing waits for the event loop thread to end before leaving it to die with the process."""
@@ -140,7 +138,7 @@ class LoopThread:
         for call in list(self._calls):
             call.done.put((None, ClientClosed(FORKED_MESSAGE)))
 
-    def run_coroutine(
+    def run_coroutine[T](
         self,
         work: Coroutine[Any, Any, T],
         undo_result: Callable[[T], object] = lambda _: None,
@@ -195,7 +193,7 @@ class LoopThread:
         """Whether the thread was started by the current process rather than inherited through a fork."""
         return self._forks == forks.count_forks()
 
-    def call_soon(self, what: Callable[[T], object], value: T) -> None:
+    def call_soon[T](self, what: Callable[[T], object], value: T) -> None:
         """Schedule `what(value)` on the event loop without waiting. Do nothing if the loop has closed."""
         try:
             self._loop.call_soon_threadsafe(what, value)

@@ -5,15 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from holdfast.blocking.flows import run_flow
-from holdfast.blocking.lock import BlockingLock, G
+from holdfast.blocking.lock import BlockingLock
 from holdfast.transactions import keeping
 
 if TYPE_CHECKING:
+    from holdfast.grant import Grant
     from holdfast.lock import LockEntry
     from holdfast.options import LockOptions
 
 
-class BlockingTransactionLock(BlockingLock[G]):
+class BlockingTransactionLock[G: Grant](BlockingLock[G]):
     """A blocking lock that lasts until its block and its database transaction have ended."""
 
     def __enter__(

@@ -181,7 +181,7 @@ def _parse_timestamp(text: str) -> datetime | None:
             is_seconds = len(whole) in SECOND_DIGITS or text == "0"
             return datetime.fromtimestamp(float(text), UTC) if is_seconds else None
         return datetime.fromisoformat(text)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None
 
 

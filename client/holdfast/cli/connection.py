@@ -11,8 +11,7 @@ import click
 
 import holdfast
 from holdfast.cli import exit_codes
-from holdfast.cli.errors import Result, run_coroutine_or_exit
-from holdfast.cli.options import CommandFunction
+from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.output import fail, print_warning
 from holdfast.connection.credentials import (
     ENV_BEARER,
@@ -49,7 +48,9 @@ _CREDENTIAL_OPTIONS: Final = (
 )
 
 
-def endpoints_option(command: CommandFunction) -> CommandFunction:
+def endpoints_option[CommandFunction: Callable[..., object]](
+    command: CommandFunction,
+) -> CommandFunction:
     """Add `--endpoints` and the TLS and credential options to a command.
 
     There is no option for the bearer token itself, because every user of a machine can read a process's arguments.
@@ -102,7 +103,9 @@ def connect_blocking(endpoints: str) -> holdfast.Client:
     return _create_client(holdfast.connect_sync, endpoints)
 
 
-def _create_client(create: Callable[..., Result], endpoints: str, **options: object) -> Result:
+def _create_client[Result](
+    create: Callable[..., Result], endpoints: str, **options: object
+) -> Result:
     if endpoints.strip().startswith("memory:"):
         fail(
             "--endpoints: in-memory locks are invisible to other processes; use a shared store such as sqlite:///locks.db",
@@ -140,7 +143,7 @@ def find_store_kind(endpoints: str) -> str | None:
     """Return the kind of store that `endpoints` names, such as `sqlite`, or None for a cluster or an invalid address."""
     try:
         address = parse_store_address(endpoints)
-    except (ValueError, ModuleNotFoundError):
+    except ValueError, ModuleNotFoundError:
         return None
     return None if address is None else address.capabilities.store
 
@@ -186,7 +189,7 @@ def probe_store(endpoints: str) -> Presence | None:
         from holdfast.stores.sql import presence
 
         return presence.probe_store(address, find_store_file(endpoints))
-    except (ModuleNotFoundError, ValueError):  # `connect` explains these
+    except ModuleNotFoundError, ValueError:  # `connect` explains these
         return None
 
 
@@ -196,7 +199,7 @@ def connect_cluster(endpoints: str) -> holdfast.AsyncClient:
     return connect(endpoints)
 
 
-def call_client_or_exit(
+def call_client_or_exit[Result](
     endpoints: str, call: Callable[[holdfast.AsyncClient], Awaitable[Result]]
 ) -> Result:
     """Connect, make one client call and return its result, or print the error and exit."""

@@ -8,7 +8,7 @@ import io
 import logging
 import sys
 from collections.abc import Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -19,10 +19,8 @@ from holdfast.health import denials
 from holdfast.runtime.extras import SERVER_PYTHON_MAX, install_command
 from holdfast.runtime.system_journal import is_journal
 
-Result = TypeVar("Result")
 
-
-def run_coroutine_or_exit(main: Coroutine[Any, Any, Result]) -> Result:
+def run_coroutine_or_exit[Result](main: Coroutine[Any, Any, Result]) -> Result:
     """Run a command's coroutine, turning a Holdfast error into a message and an exit code."""
     try:
         return asyncio.run(main)
@@ -82,7 +80,7 @@ def explain_missing_extras(extras: str, feature: str = "this command") -> Iterat
         if "server" in extras and sys.version_info[:2] > SERVER_PYTHON_MAX:
             newest = ".".join(map(str, SERVER_PYTHON_MAX))
             remedy = (
-                f"The server needs Python 3.11 to {newest}, so install Holdfast with the extra `server` on one of those. "
+                f"The server needs Python {newest}, so install Holdfast with the extra `server` there. "
                 f"In a clone, remove .venv and run: make install PYTHON=python{newest}"
             )
         fail(f"{feature} needs {error.name}, which is not installed. {remedy}", exit_codes.USAGE)

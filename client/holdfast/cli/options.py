@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import click
 
 from holdfast.cli.arguments import SecondsRange
-
-CommandFunction = TypeVar("CommandFunction", bound="Callable[..., object]")
-
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 """A decorator that adds the `--json` option."""
@@ -68,7 +64,9 @@ reason_option = click.option(
 """A decorator that adds the `--reason` option."""
 
 
-def wait_option(default: float, help_text: str) -> Callable[[CommandFunction], CommandFunction]:
+def wait_option[CommandFunction: Callable[..., object]](
+    default: float, help_text: str
+) -> Callable[[CommandFunction], CommandFunction]:
     """Return a decorator that adds `--wait`, a timeout in seconds, to an admin command."""
     return click.option(
         "--wait",

@@ -107,7 +107,7 @@ def _describe_client_certificate(tls: ssl.SSLContext | None) -> str:
         return f"{str(path)!r} as it was before the TLS files changed; the log says if the new ones are unusable"
     try:
         until = datetime.fromtimestamp(earliest_expiry_ms(path) / 1000, UTC)
-    except (OSError, ValueError, ImportError):
+    except OSError, ValueError, ImportError:
         return f"{str(path)!r}; check its validity period, and that the nodes trust its issuer"
     return f"{str(path)!r}, which is valid until {until:%Y-%m-%d %H:%M} UTC; check that the nodes trust its issuer"
 

@@ -6,7 +6,7 @@ import itertools
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 OLDEST_EVERY: Final = 8
 """One permit in so many goes to the oldest caller. The others suffice to finish payments faster than new ones begin."""
@@ -15,7 +15,7 @@ _arrivals: Final = itertools.count()
 hand_overs: Final = [0]
 """The number of permits that queued callers of this process have got. A virtual clock must not advance while it grows."""
 
-Ticket: TypeAlias = asyncio.Future[None]
+Ticket = asyncio.Future[None]
 """What a queued caller awaits. The gate resolves it when the caller has its permit."""
 
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeAlias, cast, overload
+from typing import TYPE_CHECKING, Final, cast, overload
 
 from holdfast import wire
 from holdfast.connection import retry
@@ -90,7 +90,7 @@ LEASE_REQUESTS: Final = (RenewBody, OpenSessionBody)
 ACKNOWLEDGED: Final = Response({}, -math.inf, "")
 """Stands for the successful response to a release, a completion or a mark on a fast path, whose fields nobody reads."""
 
-FirstTry: TypeAlias = Response | FailedTry | PendingCall | UnansweredTry
+type FirstTry = Response | FailedTry | PendingCall | UnansweredTry
 """The first try of a request, made on a fast path. The general path gets it as `first`, or None if nothing was sent.
 
     ACKNOWLEDGED     a release, completion or mark has succeeded          nothing more is sent

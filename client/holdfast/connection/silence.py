@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import math
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from holdfast.runtime.clock import Clock
 
-T = TypeVar("T")
 
 HEARTBEAT_LATE_SECONDS_MAX: Final = 1.5
 """How late a busy node or network may deliver a heartbeat."""
@@ -36,7 +35,7 @@ class SilenceTimer:
         self._overdue_at: float | None = None
         self._late_waits = 0
 
-    async def wait_for(self, receive: Callable[[], Awaitable[T]], seconds: float) -> T:
+    async def wait_for[T](self, receive: Callable[[], Awaitable[T]], seconds: float) -> T:
         """Return the result of `receive`, which must lose nothing when it is cancelled.
 
         Raises:

@@ -73,7 +73,7 @@ class TaskModels:
             return
         try:
             annotation = return_type(self._run, {})
-        except (NameError, TypeError):  # Celery does not know the model either, and dumps nothing
+        except NameError, TypeError:  # Celery does not know the model either, and dumps nothing
             return
         if _names_model(annotation):
             dumped = typing.TypeVar("dumped", bound=annotation)  # type: ignore[valid-type]  # made at run time

@@ -40,7 +40,7 @@ def read_if_pymysql_cannot(file: str, group: str | None) -> dict[str, Any] | Non
 def _read_version(path: Path, _modified_ns: int, group: str | None) -> dict[str, Any] | None:
     try:
         configparser.RawConfigParser(allow_no_value=True).read(path)
-    except (configparser.Error, UnicodeDecodeError):
+    except configparser.Error, UnicodeDecodeError:
         _require_text(path)
         groups = {"client", (group or "client").lower()}
         return dict(_iterate_options(path, groups, depth=0))
@@ -61,7 +61,7 @@ def _iterate_options(path: Path, groups: set[str], depth: int) -> Iterator[tuple
         return
     try:
         lines = path.read_text("utf-8-sig", errors="replace").splitlines()
-    except (FileNotFoundError, PermissionError):  # MySQL skips them too, such as the server's own
+    except FileNotFoundError, PermissionError:  # MySQL skips them too, such as the server's own
         return
     is_wanted = False
     for line in map(str.strip, lines):

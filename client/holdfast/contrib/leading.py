@@ -5,8 +5,7 @@ finish a write, so the work must pass its fence to the systems that it writes to
 again; after failed work or a resignation it first pauses so that another process can lead.
 
 The campaign runs in a task of its own, which holds the lock and runs the work, so that the work can re-enter the lock. A shutdown
-is a cancellation of the task that awaits `lead`. The work's own task could not recognize one: before Python 3.13, a `TaskGroup`
-whose child has failed can leave `cancelling()` raised for good.
+is a cancellation of the task that awaits `lead`.
 """
 
 from __future__ import annotations
@@ -318,7 +317,7 @@ async def _stand_for_leader(
                 log.warning("no process leads until the key is resolved: %s", error)
             is_doubt_reported = True
             seconds = IN_DOUBT_SECONDS
-        except (BadRequest, NotAllowed):
+        except BadRequest, NotAllowed:
             raise
         except HoldfastError as error:
             log.warning("could not campaign for leadership: %s", error)

@@ -44,6 +44,6 @@ def _convert_with_sqlite(field: str, value: object) -> str:
     with closing(sqlite3.connect(":memory:")) as connection:
         try:
             row = connection.execute(_CONVERT, {"value": value}).fetchone()
-        except (sqlite3.ProgrammingError, sqlite3.InterfaceError):
+        except sqlite3.ProgrammingError, sqlite3.InterfaceError:
             raise TypeError(f"{field}: a string is needed, not {value!r}") from None
     return NO_MATCH if row is None else str(row[0])

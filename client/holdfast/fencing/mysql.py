@@ -84,7 +84,7 @@ class MysqlFenceTable(FenceTable):
         try:
             try:
                 place = FenceTable.raise_floors(self, keys, fence)
-            except (Stale, Unsuitable):
+            except Stale, Unsuitable:
                 self._check_table(longest)  # the floor may be that of another key
                 raise
             self._check_table(longest)

@@ -191,7 +191,7 @@ class AcquireRequest(msgspec.Struct, eq=False):
                 first=first,
                 has_place=has_place,
             )
-        except (Unreachable, UnknownOutcome):
+        except Unreachable, UnknownOutcome:
             if is_caller_waiting and ended.done():
                 return None
             raise

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from sys import get_asyncgen_hooks
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -74,8 +74,6 @@ if TYPE_CHECKING:
     from holdfast.settings import Ports, Settings
 
 
-T = TypeVar("T")
-
 HISTORY_PAGE_SIZE: Final = 500
 """The number of history records fetched in one request; well below a megabyte."""
 
@@ -137,7 +135,7 @@ class ClusterCalls:
 
         return await self._query_all_endpoints(NodeReportBody(), report)
 
-    async def _query_all_endpoints(
+    async def _query_all_endpoints[T](
         self, request: Request, parse: Callable[[Response], T]
     ) -> dict[str, T | HoldfastError]:
         """Send a request to all endpoints concurrently, without retries or failover."""

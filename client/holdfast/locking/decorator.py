@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from holdfast.errors import InDoubt, NotAcquired
 from holdfast.grant import running_grant
@@ -23,10 +23,7 @@ if TYPE_CHECKING:
     from holdfast.options import CallbackWrapper, LockKeywords, LockOptions
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
-OnHeld: TypeAlias = Literal["raise", "skip", "wait"]
+type OnHeld = Literal["raise", "skip", "wait"]
 
 
 def warn_if_in_doubt(error: NotAcquired) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -60,8 +60,8 @@ class Release(msgspec.Struct):
     user: object
 
 
-Step: TypeAlias = Acquire | Call | Complete | Mark | Release
-Flow: TypeAlias = Generator[Step, Any, Any]
+type Step = Acquire | Call | Complete | Mark | Release
+type Flow = Generator[Step, Any, Any]
 
 
 class Finished(msgspec.Struct):

@@ -7,7 +7,7 @@ import itertools
 import sys
 import weakref
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.runtime.functions import function_name, innermost_function
 from holdfast.runtime.logs import log
@@ -17,9 +17,6 @@ if TYPE_CHECKING:
 
     from holdfast.keys.key_templates import KeyTemplates
 
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 TEMPLATES_MAX: Final = 4096
 """The most key templates that are remembered for each client. A program may decorate a new function for each request."""
@@ -104,7 +101,7 @@ class AmbiguousKeys:
         return tuple(key[end - length : end] for end, length in zip(ends, lengths, strict=True))
 
 
-def remember(entries: OrderedDict[K, V], name: K, value: V, count_max: int) -> V:
+def remember[K, V](entries: OrderedDict[K, V], name: K, value: V, count_max: int) -> V:
     """Return `entries.setdefault(name, value)`, and evict the oldest entry if there are more than `count_max`."""
     first = entries.setdefault(name, value)
     if len(entries) > count_max:

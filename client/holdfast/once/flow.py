@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import enum
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 
 from holdfast import wire
 from holdfast.errors import (
@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from holdfast.transactions.frameworks import CommitClient
     from holdfast.transactions.sqlalchemy.selection import Selection
 
-ResultSource: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"]
+type ResultSource = Literal["executed", "recovered", "already_done", "not_done"]
 """The source of a call's result: the body, `recover` or the store. `settle` may also find none."""
 
-ErrorKind: TypeAlias = Literal["final", "no_effect"]
+type ErrorKind = Literal["final", "no_effect"]
 
 PENDING_NOT_FOUND_MESSAGE: Final = (
     "the work is pending, but recover returned NOT_DONE; "

@@ -100,7 +100,7 @@ def describe_payment(closed: Closure | ClosedKeyView) -> PaymentView | None:
     try:
         progress = decode_note(doubt.note)
         return _describe_outcome(_classify(progress, error), progress)
-    except (ValueError, TypeError, RecursionError):  # any client may have written the note
+    except ValueError, TypeError, RecursionError:  # any client may have written the note
         loss = "Resolving discards the record with any outcome in it, and does not run `book`."
         return PaymentView("unreadable", *_TEXTS["unreadable"], booked="unknown", loss=loss)
 
@@ -115,7 +115,7 @@ def describe_result(result: str) -> PaymentView | None:
         progress = decode_note(result)
         is_payment = progress.foreign_result in (None, _OPERATORS_REVERSAL)
         return _describe_outcome("finished", progress) if is_payment else None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.errors import (
     AlreadyDone,
@@ -65,7 +65,7 @@ LATE_REQUEST_SECONDS: Final = 3600.0
 
 NOT_FOUND: Final = Declined("not_found")
 
-_Finding: TypeAlias = Outcome | Unknown | Exception | None
+type _Finding = Outcome | Unknown | Exception | None
 """What `find` has returned or raised."""
 
 _RESOLVE: Final = "check it at the provider, and decide with `holdfast resolve`"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import sys
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn, TypeAlias, final
+from typing import Any, Final, NoReturn, final
 
 from holdfast.errors import CHECK_AFTER_SECONDS
 from holdfast.runtime.durations import Duration, to_seconds
@@ -139,7 +139,7 @@ class Reversed(_OutcomeBase):
         object.__setattr__(self, "reason", _shorten_reason("Reversed", self.reason))
 
 
-Outcome: TypeAlias = Paid | Declined | Processing | Reversed
+Outcome = Paid | Declined | Processing | Reversed
 """What a provider says of a payment. The usual order is `Processing`, `Declined`, `Paid`, `Reversed`."""
 
 

@@ -24,12 +24,12 @@ from __future__ import annotations
 import contextlib
 import json
 from dataclasses import dataclass, replace
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 from holdfast import wire
 from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, Reversed
 
-Decision: TypeAlias = Declined | Paid | Reversed
+Decision = Declined | Paid | Reversed
 """An outcome other than `Processing`."""
 
 CONFIRM_AFTER_MS: Final = 3_600_000
@@ -257,7 +257,7 @@ def decode_result(result: str) -> Decision:
 def _parse_result(result: str) -> Any:
     try:
         value = json.loads(result)
-    except (ValueError, RecursionError):  # an operator may store any text
+    except ValueError, RecursionError:  # an operator may store any text
         return result
     return value[_TAG] if isinstance(value, dict) and value.keys() == {_TAG} else value
 

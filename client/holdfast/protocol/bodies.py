@@ -9,7 +9,7 @@ Every client imports this module, so it imports `problems` (which loads parts of
 from __future__ import annotations
 
 import re
-from typing import Annotated, Final, Generic, Literal, NoReturn, TypeVar
+from typing import Annotated, Final, Literal, NoReturn
 
 import msgspec
 
@@ -365,10 +365,7 @@ class HistoryBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """Only events before this revision, newest first."""
 
 
-T = TypeVar("T", bound=msgspec.Struct)
-
-
-class Decoder(Generic[T]):
+class Decoder[T: msgspec.Struct]:
     """A strict JSON and msgpack decoder for one request body type, without type coercion."""
 
     __slots__ = ("_json", "_msgpack", "_optional")

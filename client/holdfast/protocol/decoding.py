@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from holdfast.protocol.views import ProblemBody, RenewedView
 from holdfast.wire import prepare_structs
-
-T = TypeVar("T")
 
 
 class MalformedResponseError(ValueError, TypeError, KeyError):
@@ -52,7 +50,7 @@ class RawItems(msgspec.Struct, frozen=True):
     request: dict[str, Any] = {}
 
 
-def decode_response(body: object, declared: type[T]) -> T:
+def decode_response[T](body: object, declared: type[T]) -> T:
     """Convert a response body to the `declared` type, or raise `MalformedResponseError`."""
     try:
         return msgspec.convert(body, declared, strict=False)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import NoneType
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar, Union, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args
 
 import msgspec
 from msgspec.structs import asdict, fields, replace
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from holdfast.table import outcomes
-
-T = TypeVar("T")
 
 
 class LockGrantView(msgspec.Struct, frozen=True):
@@ -125,7 +123,7 @@ def grant_view(granted: outcomes.Granted, *, is_attempt: bool = False) -> LockGr
     return view
 
 
-def _one_value_or_by_key(keys: tuple[str, ...], values: Sequence[T]) -> T | dict[str, T]:
+def _one_value_or_by_key[T](keys: tuple[str, ...], values: Sequence[T]) -> T | dict[str, T]:
     return values[0] if len(keys) == 1 else dict(zip(keys, values, strict=True))
 
 

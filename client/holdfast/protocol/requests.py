@@ -6,7 +6,7 @@ The type of a request identifies its call, so stores dispatch on it and need no 
 from __future__ import annotations
 
 import functools
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -40,7 +40,7 @@ class SessionAgesBody(msgspec.Struct, frozen=True):
     owner_prefix: str
 
 
-Request: TypeAlias = msgspec.Struct
+Request = msgspec.Struct
 """An instance of one of the request types in this module or in `bodies.py`."""
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from holdfast.wire import RECORDED_OVERDUE, RECORDED_PENDING, read_error_name
 
-ClosedBy: TypeAlias = Literal["delay", "in_doubt", "pending", "done"]
+ClosedBy = Literal["delay", "in_doubt", "pending", "done"]
 
 
 @dataclass(frozen=True, slots=True)

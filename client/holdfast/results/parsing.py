@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec import UNSET, UnsetType
 
@@ -19,8 +19,6 @@ from holdfast.results.locks import ClusterInfo, Holder, LockInfo, LockPage, Node
 from holdfast.results.records import HistoryGap, HistoryPage, LateWrite, Record, ms_to_seconds
 from holdfast.results.transfer import RecordPage, VerificationPeriod
 from holdfast.wire import MS_PER_SECOND
-
-T = TypeVar("T")
 
 
 def parse_closed_key(view: views.ClosedKeyView) -> Closure:
@@ -268,5 +266,5 @@ def parse_record_page(body: Mapping[str, Any]) -> RecordPage:
     return RecordPage(view.records, view.next, view.floor)
 
 
-def _unset_to_none(value: T | UnsetType) -> T | None:
+def _unset_to_none[T](value: T | UnsetType) -> T | None:
     return None if value is UNSET else value

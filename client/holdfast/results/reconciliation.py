@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
-KeyOutcome: TypeAlias = Literal[
+KeyOutcome = Literal[
     "settled", "declined", "reopened", "changed",
     "young", "backoff", "pending", "missing", "busy", "not_done", "failed", "no_arguments", "review",
     "uncommitted",

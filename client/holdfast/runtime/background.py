@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from holdfast.runtime.logs import log
 
@@ -17,12 +17,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
 
 
-T = TypeVar("T")
-
 find_running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop  # noqa: SLF001 - exported by asyncio
 
 
-def start_task(work: Coroutine[Any, Any, T], what: str) -> asyncio.Task[T]:
+def start_task[T](work: Coroutine[Any, Any, T], what: str) -> asyncio.Task[T]:
     """Start a named task in an empty context. Not with `context=`, which an application's task factory may not accept."""
     return Context().run(asyncio.get_running_loop().create_task, work, name=f"holdfast: {what}")
 
@@ -31,13 +29,6 @@ async def stop_tasks(*tasks: asyncio.Task[Any] | None) -> None:
     """Cancel the unfinished ones of `tasks`, and wait until they have ended."""
     if running := [each for each in tasks if each is not None and each.cancel()]:
         await asyncio.gather(*running, return_exceptions=True)
-
-
-def raise_if_cancelled() -> None:
-    """Raise a cancellation of the current task that other code has suppressed, or has replaced by another error."""
-    task = asyncio.current_task()
-    if task is not None and task.cancelling():
-        raise asyncio.CancelledError
 
 
 class BackgroundTasks:
@@ -51,7 +42,7 @@ class BackgroundTasks:
         """Return whether `task` is an unfinished task of this group."""
         return task in self._tasks
 
-    def spawn(
+    def spawn[T](
         self, work: Coroutine[Any, Any, T], what: str, *, awaited: bool = False
     ) -> asyncio.Task[T]:
         """Start a named background task. Its failure is logged unless it is `awaited` by a caller."""

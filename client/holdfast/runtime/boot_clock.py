@@ -1,8 +1,7 @@
 """The monotonic clock of client and server, which keeps running while the machine is suspended.
 
 Linux uses CLOCK_BOOTTIME, because CLOCK_MONOTONIC stops in suspend. On macOS, CLOCK_MONOTONIC keeps running. Windows uses
-`perf_counter`, which is QueryPerformanceCounter and counts standby and hibernation. Its `monotonic` would not do: before
-Python 3.13 it advances in steps of 15.6 ms, which is most of the margin of a short lease.
+`perf_counter`, which is QueryPerformanceCounter and counts standby and hibernation.
 
 The epoch is arbitrary, so use the clock for durations only.
 """

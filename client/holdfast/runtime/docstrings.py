@@ -6,12 +6,11 @@ A blocking function keeps its own first line, for editors to show. `tools/pages/
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 ASYNC_ONLY_PREFIX: Final = "With asyncio,"
 """The start of a paragraph that a blocking twin leaves out."""
@@ -19,7 +18,7 @@ ASYNC_ONLY_PREFIX: Final = "With asyncio,"
 _SECTION_TITLES: Final = ("Attributes:", "Args:", "Returns:", "Yields:", "Raises:")
 
 
-def share_docstring(original: object) -> Callable[[T], T]:
+def share_docstring[T](original: object) -> Callable[[T], T]:
     """Return a decorator that completes the docstring of a blocking function or class from its asynchronous `original`.
 
     The decorated object keeps its first line. Its other paragraphs and section entries are placed after the text of `original`.

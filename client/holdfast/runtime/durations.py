@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Final, TypeAlias, overload
+from typing import Final, overload
 
 _UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
-Duration: TypeAlias = float | timedelta
+Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""
 
 

@@ -22,7 +22,7 @@ import threading
 from concurrent import futures
 from contextvars import copy_context
 from sys import get_asyncgen_hooks
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from holdfast.connection.sharing import TransportUse
     from holdfast.sessions.pool import SessionPool
 
-
-T = TypeVar("T")
 
 DISCARD_SECONDS: Final = 10.0
 DISCONNECT_SECONDS: Final = 0.2
@@ -103,7 +101,7 @@ class EventLoopBinding:
             with contextlib.suppress(StopIteration):
                 end.__anext__().send(None)  # starting the generator registers it
 
-    def call_soon(self, what: Callable[[T], object], value: T) -> None:
+    def call_soon[T](self, what: Callable[[T], object], value: T) -> None:
         """Schedule `what(value)` on the bound loop from any thread. Do nothing if there is no open loop."""
         if (loop := self.current) is None:
             log.debug("callback dropped: the client is not yet bound to an event loop")
@@ -151,8 +149,9 @@ class EventLoopBinding:
         for task in filter(_is_own_task, asyncio.all_tasks(self.current)):
             with _allow_closed_loop():
                 asyncio.Future.cancel(task)  # `Task.cancel` needs the loop
-            with _allow_closed_loop():
-                task.get_coro().close()
+            if (coroutine := task.get_coro()) is not None:
+                with _allow_closed_loop():
+                    coroutine.close()
         work = _try_briefly(self._transport.disconnect(is_final=self._sessions.is_closed))
         if find_running_loop():  # gevent has made this thread a greenlet
             start_task(work, "close")

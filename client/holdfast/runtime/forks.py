@@ -17,12 +17,10 @@ import os
 import sys
 import threading
 import weakref
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-T = TypeVar("T")
 
 
 class Forkable(Protocol):
@@ -122,7 +120,7 @@ def prevent_garbage_collection(*inherited: object) -> None:
     _kept.append(inherited)
 
 
-class ProcessLocal(Generic[T]):
+class ProcessLocal[T]:
     """A per-process value, such as a mutex. A forked child creates a new value, and never garbage-collects the parent's value."""
 
     def __init__(self, create: Callable[[], T]) -> None:

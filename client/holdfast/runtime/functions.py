@@ -1,6 +1,6 @@
 """Inspection of the functions that users decorate, and a wrapper that `inspect` treats as the wrapped function.
 
-Invariant: nothing here needs an annotation to be evaluable. Since Python 3.14, an annotation may name something that is defined
+Invariant: nothing here needs an annotation to be evaluable. An annotation may name something that is defined
 later, or only for type checkers.
 """
 
@@ -9,20 +9,16 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import sys
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from annotationlib import Format
+from typing import TYPE_CHECKING, Any, Final, cast
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
 
-T = TypeVar("T")
-
 
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
     """Return the signature of a user's function or class. Annotations may be forward references or strings."""
-    if isinstance(function, getattr(sys.modules.get("unittest.mock"), "AsyncMock", ())):
-        function = cast("Any", function).__call__  # early 3.11 cannot inspect the mock itself
     return _inspect_leniently(inspect.signature, function, "annotation_format")
 
 
@@ -31,16 +27,11 @@ def annotations_of(kind: type) -> dict[str, Any]:
     return _inspect_leniently(inspect.get_annotations, kind, "format")
 
 
-def _inspect_leniently(read: Callable[..., T], subject: object, format_option: str) -> T:
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        try:
-            return read(subject, **{format_option: Format.FORWARDREF})
-        except Exception:  # noqa: BLE001 - an annotation is any expression, such as a class that only its stubs make generic
-            return read(subject, **{format_option: Format.STRING})
-    else:
-        return read(subject)
+def _inspect_leniently[T](read: Callable[..., T], subject: object, format_option: str) -> T:
+    try:
+        return read(subject, **{format_option: Format.FORWARDREF})
+    except Exception:  # noqa: BLE001 - an annotation is any expression, such as a class that only its stubs make generic
+        return read(subject, **{format_option: Format.STRING})
 
 
 def innermost_function(function: Any) -> Any:

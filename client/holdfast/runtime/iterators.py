@@ -13,27 +13,23 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-Cursor = TypeVar("Cursor")
 
-
-class Reader(Protocol[T_co]):
+class Reader[T](Protocol):
     """A source of items that keeps its position if a read raises or is cancelled."""
 
-    async def read(self) -> Sequence[T_co] | None:
+    async def read(self) -> Sequence[T] | None:
         """Return the next items, of which there may be none yet, or None at the end."""
 
     def disconnect(self) -> None:
         """Free the reader's connection. A later read continues, or raises."""
 
 
-class PageReader(Generic[T, Cursor]):
+class PageReader[T, Cursor]:
     """A reader of a listing. `read_page` returns the items at a cursor, and the next cursor, which is None at the end."""
 
     def __init__(
@@ -55,7 +51,7 @@ class PageReader(Generic[T, Cursor]):
         """Do nothing, because a listing keeps no connection."""
 
 
-class ResumableIterator(AsyncGenerator[T, None]):
+class ResumableIterator[T](AsyncGenerator[T]):
     """An iterator over the items of a reader. Only its last item and `aclose` end it. One task may read at a time."""
 
     def __init__(self, reader: Reader[T]) -> None:
@@ -131,7 +127,7 @@ class _Disconnector:
     """
 
     def __init__(self) -> None:
-        self._generator: AsyncGenerator[None, None] | None = None
+        self._generator: AsyncGenerator[None] | None = None
         self._disconnected = asyncio.Event()
 
     async def protect(self, reader: Reader[object]) -> None:
@@ -149,7 +145,7 @@ class _Disconnector:
     @staticmethod  # a reference to the disconnector would make a cycle, which only the garbage collector frees
     async def _disconnect_when_closed(
         reader: Reader[object], disconnected: asyncio.Event
-    ) -> AsyncGenerator[None, None]:
+    ) -> AsyncGenerator[None]:
         try:
             yield
         finally:

@@ -16,15 +16,13 @@ import threading
 from concurrent import futures
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.runtime.threads import LATE_EXECUTOR
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _REFUSALS: Final = (
     "cannot schedule new futures after interpreter shutdown",
@@ -33,7 +31,7 @@ _REFUSALS: Final = (
 """The messages of the `RuntimeError` with which Python refuses work for a pool, and the import of the pool's class."""
 
 
-async def call_on_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def call_on_thread[**P, T](work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call `work` like `asyncio.to_thread`, but on a thread of the client if the main thread has ended."""
     loop, call = asyncio.get_running_loop(), partial(copy_context().run, work, *args, **kwargs)
     try:
@@ -45,7 +43,7 @@ async def call_on_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwa
     return await running
 
 
-async def connect_with_lookup(connect: Callable[[], Awaitable[T]]) -> T:
+async def connect_with_lookup[T](connect: Callable[[], Awaitable[T]]) -> T:
     """Await a library's `connect`, which looks a host name up on the running loop's default executor.
 
     If that executor refuses the lookup because the main thread has ended, give the loop one that works, and connect again.
@@ -66,7 +64,7 @@ def _is_refusal(error: BaseException | None) -> bool:
 
 def _create_default_executor() -> futures.ThreadPoolExecutor:
     class LateExecutor(futures.ThreadPoolExecutor):  # `set_default_executor` accepts no other class
-        def submit(
+        def submit[**P, T](
             self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
         ) -> futures.Future[T]:
             return LATE_EXECUTOR.submit(work, *args, **kwargs)
@@ -86,7 +84,7 @@ class WorkerThreads(futures.Executor):
             queue.Queue()
         )
 
-    def submit(
+    def submit[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> futures.Future[T]:
         """Queue `work` and return its future. Only the thread that runs the block may call this."""

@@ -14,12 +14,12 @@ import functools
 import logging
 import sys
 import traceback
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-ExceptionInfo: TypeAlias = BaseException | bool | None
+type ExceptionInfo = BaseException | bool | None
 """The exception to log with a line, or True for the one that is being handled."""
 
 CALLER_STACK_LEVEL: Final = 3

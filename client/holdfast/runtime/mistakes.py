@@ -14,7 +14,7 @@ import sys
 import warnings
 from collections.abc import Coroutine
 from types import CoroutineType, MethodType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 
 from holdfast.runtime.functions import FunctionProxy, package_of
 from holdfast.runtime.logs import log
@@ -22,10 +22,6 @@ from holdfast.runtime.logs import log
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
-
-C = TypeVar("C", bound=type)
-F = TypeVar("F", bound="Callable[..., object]")
-T = TypeVar("T")
 
 _OWN_PACKAGES: Final = ("holdfast", "holdfast_ledger")
 
@@ -106,7 +102,7 @@ class LockDecorator(ActsWhenUsed):
         return self._decorate(function)
 
 
-class UnawaitedCall(Coroutine[Any, Any, T]):
+class UnawaitedCall[T](Coroutine[Any, Any, T]):
     """A coroutine wrapper that raises `TypeError` when used as a condition before it has started, to catch a missing `await`."""
 
     __slots__ = ("__weakref__", "_call", "_name")
@@ -168,18 +164,15 @@ class _AwaitCheckingMethod(FunctionProxy):
         return UnawaitedCall(method(*args, **kwargs), method.__name__)
 
 
-def begins_when_called(method: F) -> F:
+def begins_when_called[F: Callable[..., object]](method: F) -> F:
     """Mark a `def` that does its first steps at once and returns a coroutine, so that `inspect` takes it for an `async def`.
 
-    Frameworks and `unittest.mock` decide by that whether to await it. Python 3.11 has no `inspect.markcoroutinefunction`.
+    Frameworks and `unittest.mock` decide by that whether to await it.
     """
-    proxy, code = FunctionProxy(method), method.__code__
-    vars(proxy)["__code__"] = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
-    del proxy.__wrapped__  # newer versions of `unittest.mock` judge the innermost function
-    return cast("F", proxy)
+    return inspect.markcoroutinefunction(method)
 
 
-def detect_unawaited_calls(cls: C) -> C:
+def detect_unawaited_calls[C: type](cls: C) -> C:
     """Decorate a class so that each of its public `async def` methods returns an `UnawaitedCall`."""
     for name, member in list(vars(cls).items()):
         if not name.startswith("_") and inspect.iscoroutinefunction(member):

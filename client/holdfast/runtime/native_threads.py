@@ -23,14 +23,13 @@ import importlib
 import sys
 import weakref
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.runtime.boot_clock import boot_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 LOOP_END_SECONDS: Final = 1.0
 """How long `destroy_hub` waits for the hub's loop to return. An idle loop returns at once, unless the machine is busy."""
@@ -46,7 +45,7 @@ _workers: Final[weakref.WeakKeyDictionary[object, weakref.WeakSet[Any]]] = (
 class Caller(Protocol):
     """A way to make a call that may wait in C, either in place or on a native thread."""
 
-    def __call__(self, work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
+    def __call__[T](self, work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
         """Call `work` with the arguments, and return its result or raise its error."""
 
 
@@ -63,7 +62,7 @@ def get_unpatched(module: str, name: str) -> Any:
     return getattr(importlib.import_module(module), name)
 
 
-def call_in_place(work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
+def call_in_place[T](work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
     """Call `work` on the current thread or greenlet."""
     return work(*arguments, **named)
 
@@ -73,7 +72,7 @@ def build_caller(waits_in_c: Callable[[], bool]) -> Caller:
     if not are_threads_greenlets():
         return call_in_place
 
-    def call(work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
+    def call[T](work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
         if waits_in_c():
             return call_on_native_thread(work, *arguments, **named)
         return work(*arguments, **named)
@@ -81,7 +80,7 @@ def build_caller(waits_in_c: Callable[[], bool]) -> Caller:
     return call
 
 
-def call_on_native_thread(work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
+def call_on_native_thread[T](work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
     """Call `work` in the caller's context, and let other greenlets run even while it waits in C.
 
     This is for the client's own threads, which nothing interrupts. An interrupted caller would leave `work` running.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from holdfast.errors import ClientClosed
 from holdfast.runtime.threads import ClientThread, is_patched_by_gevent, is_serving_calls
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
     from concurrent.futures import Future
 
-T = TypeVar("T")
 
 _closes_loops_by_hand = False
 
@@ -49,7 +48,7 @@ class PrivateLoop:
             self._loop.close()
             raise
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the private loop, and return its result. A cancellation cancels `work` too."""
         outcome = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
@@ -72,7 +71,7 @@ class PrivateLoop:
                 self._loop.run_until_complete(asyncio.wait(unfinished))
 
 
-async def _wait_for_result(outcome: Future[T]) -> T:
+async def _wait_for_result[T](outcome: Future[T]) -> T:
     """Wait like `asyncio.wrap_future`, which would log an error if the waiting loop has closed meanwhile."""
     loop, has_ended = asyncio.get_running_loop(), asyncio.Event()
 

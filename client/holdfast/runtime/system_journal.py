@@ -37,7 +37,7 @@ def is_journal(stream: TextIO | None) -> bool:
         return False
     try:
         status = os.fstat(stream.fileno())
-    except (AttributeError, OSError, ValueError):  # the stream is closed, or is no file
+    except AttributeError, OSError, ValueError:  # the stream is closed, or is no file
         return False
     return journal == f"{status.st_dev}:{status.st_ino}"
 

@@ -20,7 +20,7 @@ import threading
 from concurrent.futures import Executor, Future
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
@@ -29,8 +29,6 @@ from holdfast.runtime.work_queue import WorkQueue, has_greenlets, new_work_queue
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 QUEUED_CALLS_MAX: Final = 10_000
 """The maximum number of calls queued in a `SharedExecutor`, sized for a client that loses all its locks at once."""
@@ -38,7 +36,7 @@ BLOCKING_CALLS_MAX: Final = 32
 """The length of the queue from which application threads stop adding to it directly, and go through the client's admission."""
 
 _CALLBACKS: Final = "callbacks"
-_Reply: TypeAlias = "asyncio.Future[Any] | Future[Any] | queue.SimpleQueue[Any]"
+type _Reply = asyncio.Future[Any] | Future[Any] | queue.SimpleQueue[Any]
 
 
 def is_patched_by_gevent() -> bool:
@@ -100,7 +98,7 @@ class DaemonThreadPool:
         self.started: int = 0
         self._is_closed = False
 
-    def submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def submit[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Queue `work` and return its future on the running event loop. A closed pool raises `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
@@ -108,7 +106,7 @@ class DaemonThreadPool:
         self.enqueue(work, done)
         return done
 
-    def enqueue(self, work: Callable[[], T], done: asyncio.Future[T] | Future[T]) -> None:
+    def enqueue[T](self, work: Callable[[], T], done: asyncio.Future[T] | Future[T]) -> None:
         """Queue `work` for a pool thread, which sets its result or exception on the future `done`."""
         self._unfinished.add(done)  # first, so that two callers cannot count on one idle thread
         if not self._is_on_demand or len(self._unfinished) > self.started:
@@ -135,7 +133,7 @@ class DaemonThreadPool:
         is_running = self.started == self._count and not self._is_closed
         return is_running and not self._has_greenlets and self.queue.qsize() < BLOCKING_CALLS_MAX
 
-    def run_blocking(self, work: Callable[[], T], seconds: float) -> T | BaseException:
+    def run_blocking[T](self, work: Callable[[], T], seconds: float) -> T | BaseException:
         """Run `work` on a pool thread, wait for it, and return its result or its exception. Safe in a signal handler.
 
         If `seconds` pass first, return a `TimeoutError`. In that case `work` may still run.
@@ -210,7 +208,9 @@ class SharedExecutor(Executor):
         if not (pool := self._pool.get()).started:
             pool.add_thread()
 
-    def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](
+        self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[T]:
         """Queue `work` and return its future. Raise `RuntimeError` if the queue is full or no thread can be started."""
         pool = self._pool.get()
         if pool.queue.qsize() >= QUEUED_CALLS_MAX:

@@ -7,12 +7,10 @@ creates a dozen records. These records are therefore frozen only for mypy.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar, dataclass_transform
-
-T = TypeVar("T")
+from typing import dataclass_transform
 
 
 @dataclass_transform(frozen_default=True)
-def hashable_dataclass(cls: type[T]) -> type[T]:
+def hashable_dataclass[T](cls: type[T]) -> type[T]:
     """Turn a class into a slotted, hashable dataclass that type checkers treat as frozen."""
     return dataclass(slots=True, unsafe_hash=True)(cls)

@@ -1,13 +1,13 @@
 """The queue on which the idle threads of the client's pools wait.
 
-Since Python 3.13, a thread that waits for a lock or a `queue` links a record on its stack into a table of the interpreter. Only
+A thread that waits for a lock or a `queue` links a record on its stack into a table of the interpreter. Only
 Python's fork hooks clear that table:
 
     time 0  a pool thread of the parent waits for work
     time 1  the process forks in C, as uWSGI does; the child's new threads reuse that thread's stack
     time 2  a lock is released in the child, the interpreter follows the overwritten record, and the child crashes
 
-So on those versions, idle threads wait on a pipe. Windows is exempt: it has no forks, and its pipes are too small for a full queue.
+So idle threads wait on a pipe. Windows is exempt: it has no forks, and its pipes are too small for a full queue.
 """
 
 from __future__ import annotations
@@ -16,17 +16,15 @@ import os
 import sys
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from holdfast.runtime.posix import HAS_POSIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
-
-class WorkQueue(Protocol[T]):
+class WorkQueue[T](Protocol):
     """The unbounded queue of a thread pool. The pool enforces its own limit through `qsize`."""
 
     def put(self, item: T, /) -> None:
@@ -44,13 +42,12 @@ def has_greenlets() -> bool:
     return "gevent.monkey" in sys.modules or "eventlet" in sys.modules
 
 
-def new_work_queue(standard: Callable[[], WorkQueue[T]]) -> WorkQueue[T]:
-    """Return a `PipeQueue` on POSIX from Python 3.13 on, unless greenlets may be in use; otherwise return `standard()`."""
-    may_crash_after_fork = HAS_POSIX and sys.version_info >= (3, 13)
-    return PipeQueue() if may_crash_after_fork and not has_greenlets() else standard()
+def new_work_queue[T](standard: Callable[[], WorkQueue[T]]) -> WorkQueue[T]:
+    """Return a `PipeQueue` on POSIX, unless greenlets may be in use; otherwise return `standard()`."""
+    return PipeQueue() if HAS_POSIX and not has_greenlets() else standard()
 
 
-class PipeQueue(Generic[T]):
+class PipeQueue[T]:
     """A queue whose readers block on a pipe with one byte for each item. The pipe opens lazily, and holds at least 16 KiB."""
 
     def __init__(self) -> None:

@@ -275,7 +275,7 @@ def _choose_key(holds: HoldRegistry, keys: Sequence[str]) -> str | None:
     """Return the first of several `keys`, which stands for their `acquire_lock` call, or None if no such call got them all."""
     try:
         wanted = to_key_tuple(keys)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None  # `release_lock` never raises; it logs that nothing was released
     key = wanted[0]
     with holds.lost.mutex:

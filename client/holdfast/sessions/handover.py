@@ -18,9 +18,9 @@ run while its thread holds it, and would stop the renewals. Instead each state h
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
-State: TypeAlias = Literal[
+type State = Literal[
     "requested", "refused", "withdrawn", "granted", "given back", "delivered", "released", "lost"
 ]
 """The states of a hand-over. They are strings, because hashing and looking up an enum member costs more than a transition."""

@@ -7,7 +7,7 @@ caller cannot know which of its changes took effect.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from holdfast.table.operations import ReleaseOutcome
     from holdfast.wire import AttemptMark
 
-Loss: TypeAlias = tuple[LossCode, str]
+type Loss = tuple[LossCode, str]
 """The cause of a lock's loss, and its description."""
 
 LEASE_EXPIRED_MESSAGE: Final = "the lease ran out before a renewal was acknowledged"

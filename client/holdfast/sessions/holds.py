@@ -13,7 +13,7 @@ import asyncio
 import itertools
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import LossCode
 from holdfast.options import AttemptOptions, BorrowingOptions
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
     from holdfast.options import LockOptions
 
-
-K = TypeVar("K")
 
 LOGGED_LOCKS_MAX: Final = 3
 """The maximum number of locks listed in one log message."""
@@ -316,7 +314,7 @@ def _may_borrow(hold: ClientHold, options: LockOptions, holder: object) -> bool:
     return hold.is_only_kept and hold.holder is holder and is_in_context(hold)
 
 
-def _add_to_index(index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHold) -> None:
+def _add_to_index[K](index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHold) -> None:
     while True:
         group = index.setdefault(name, {})
         group[hold.token] = hold
@@ -324,7 +322,7 @@ def _add_to_index(index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHo
             return
 
 
-def _remove_from_index(index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHold) -> None:
+def _remove_from_index[K](index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHold) -> None:
     group = index.get(name)
     if group is not None:
         group.pop(hold.token, None)

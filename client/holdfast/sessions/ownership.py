@@ -38,7 +38,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
     from holdfast.sessions.hold import AcquireRecord, ClientHold
 
-Claim: TypeAlias = Literal["own", "handed over", "foreign", "ambiguous"]
+type Claim = Literal["own", "handed over", "foreign", "ambiguous"]
 """How a caller relates to a lock. `release_lock` frees it in the first two cases, and `grant_of` returns it in the first."""
 
 

@@ -326,7 +326,6 @@ class SessionPool:
         The closing thread releases its own locks, except inside a `once` function, which may resume after a signal handler.
         A lock held for an open database transaction is released through a new client when that transaction ends.
         """
-        # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
         running = set(threading.enumerate())
         has_failed = self.has_failed or terminated.is_set()
         kept, released, in_transactions = [], [], []

@@ -23,7 +23,7 @@ class ContextMark:
         """Return whether the code runs in the marked context itself, rather than in a copy or in another one."""
         try:
             _probe.reset(self._token)
-        except (ValueError, RuntimeError):
+        except ValueError, RuntimeError:
             return False
         self._token = _probe.set(None)  # a token works only once
         return True

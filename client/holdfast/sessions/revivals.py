@@ -26,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.request_ids import RequestIdAllocator
 
-Claim: TypeAlias = HoldClaim | WaitClaim
+type Claim = HoldClaim | WaitClaim
 
 PAUSE_FRACTION: Final = 1 / 4
 """The shortest time between two looks, as a fraction of the TTL. Every regular renewal starts one, but not every extra renewal."""

@@ -72,7 +72,7 @@ class DirectCalls:
         request = entries.ENTRY_TYPES[kind](*astuple(entry))
         try:
             operation = CALLS_BY_TYPE[kind].operation(request, raise_session_required, LIMITS)
-        except (Problem, UnicodeError):
+        except Problem, UnicodeError:
             return None  # the general path names the field
         if self._granted is not None:
             self._granted.record_request(operation)

@@ -22,7 +22,7 @@ import asyncio
 from collections import deque
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from holdfast.runtime.forks import ProcessLocal
 from holdfast.stores.base import Refusal, StoreAcquireRequest
@@ -73,7 +73,7 @@ class QueuedAcquireState:
     waiters_ahead: int | None = None
 
 
-PollResult: TypeAlias = Granted | QueuedAcquireState
+type PollResult = Granted | QueuedAcquireState
 
 
 class FirstPoll(NamedTuple):

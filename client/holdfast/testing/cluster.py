@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
 from holdfast.blocking import Client
 from holdfast.blocking.callbacks import wrap_threaded_callback
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from holdfast.grant import Grant
     from holdfast.testing.link import CallName, LossDirection
 
-T = TypeVar("T")
 
 ENDPOINTS: Final = "http://n1.test,http://n2.test,http://n3.test"
 """Three fake addresses of the same lock table, so that a client can fail over."""
@@ -163,7 +162,7 @@ class Cluster:
             self._time.move_to(instant)
             self._run_ready_tasks_on_other_loops(None)
 
-    async def run(self, work: Awaitable[T], *, limit: Duration = RUN_SECONDS_MAX) -> T:
+    async def run[T](self, work: Awaitable[T], *, limit: Duration = RUN_SECONDS_MAX) -> T:
         """Await `work`, advancing the virtual time whenever all tasks are blocked.
 
         Args:

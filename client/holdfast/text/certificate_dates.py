@@ -24,6 +24,6 @@ def earliest_expiry_ms(path: Path) -> int:
         data = file.read(PEM_BYTES_MAX)
     try:
         chain = x509.load_pem_x509_certificates(data)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ValueError("the file holds no certificate in PEM form, or a damaged one") from None
     return int(min(each.not_valid_after_utc for each in chain).timestamp() * 1000)

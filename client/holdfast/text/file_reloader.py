@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from holdfast.runtime.logs import NonRaisingLogger
 
 log: Final = NonRaisingLogger(__name__)
 
-T = TypeVar("T")
 
-
-class FileReloader(Generic[T]):
+class FileReloader[T]:
     """The last good value of some files. `load` builds it, given the former one. Only its first failure is raised."""
 
     def __init__(self, paths: Iterable[Path], load: Callable[[T | None], T], owner: str) -> None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.errors import NotAcquired
-from holdfast.lock import G, Lock, LockEntry
+from holdfast.lock import Lock, LockEntry
 from holdfast.locking.decorator import LockedFunction, warn_if_in_doubt
 from holdfast.locking.flows import Acquire, run_flow
 from holdfast.options import SkippableOptions
@@ -18,12 +18,13 @@ from holdfast.transactions.frameworks import is_in_transaction, load_frameworks
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.grant import Grant
     from holdfast.keys.key_templates import KeyTemplates
     from holdfast.locking.flows import Call, Flow
     from holdfast.options import LockOptions
 
 
-class TransactionLock(Lock[G]):
+class TransactionLock[G: Grant](Lock[G]):
     """An asynchronous lock that lasts until its block and its database transaction have ended."""
 
     async def __aenter__(

@@ -64,7 +64,7 @@ class Authority:
             loaded = serialization.load_pem_private_key(key, password=None)
         except TypeError:
             raise ValueError("the key has a passphrase") from None
-        except (ValueError, UnsupportedAlgorithm):
+        except ValueError, UnsupportedAlgorithm:
             raise ValueError("the key is not a private key in PEM form") from None
         if not isinstance(loaded, _SigningKey):
             raise ValueError("the key is neither an ECDSA nor an RSA key")  # noqa: TRY004 - the content of a file

@@ -56,5 +56,5 @@ async def fetch_why_not_ready(url: str) -> str:
             http.get(f"{url.rstrip('/')}/readyz", allow_redirects=False) as response,
         ):
             return parse_why_not_ready(await response.json(content_type=None))
-    except (aiohttp.ClientError, TimeoutError, ValueError):
+    except aiohttp.ClientError, TimeoutError, ValueError:
         return ""

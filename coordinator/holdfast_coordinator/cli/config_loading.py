@@ -12,7 +12,6 @@ import click
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import FILE_PATH
 from holdfast.cli.errors import explain_missing_extras
-from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import fail, print_warning
 
 if TYPE_CHECKING:
@@ -25,7 +24,9 @@ CONFIG_FILE_NAME: Final = "cluster.yml"
 """The configuration file that is read when `--config` is not given."""
 
 
-def config_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
+def config_option[CommandFunction: Callable[..., object]](
+    help_text: str,
+) -> Callable[[CommandFunction], CommandFunction]:
     """Return a decorator that adds `--config` (or HOLDFAST_CONFIG) with the given help text."""
     return click.option(
         "--config",

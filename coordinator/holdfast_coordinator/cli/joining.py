@@ -38,7 +38,7 @@ async def is_listening(address: str) -> bool:
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_SECONDS):
             _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         return False
     writer.close()
     return True
@@ -79,7 +79,7 @@ async def _fetch_own_raft_address(http: aiohttp.ClientSession, node: str, url: s
         async with http.get(f"{url.rstrip('/')}{wire.API_PREFIX}/cluster") as response:
             view = decode_response(await response.json(content_type=None), ClusterView)
         return next((each.raft for each in view.nodes if each.name == node), None)
-    except (aiohttp.ClientError, TimeoutError, ValueError):
+    except aiohttp.ClientError, TimeoutError, ValueError:
         return None
 
 

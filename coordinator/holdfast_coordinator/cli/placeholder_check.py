@@ -61,7 +61,7 @@ def _is_ready(connection: http.client.HTTPConnection) -> bool:
         connection.request("GET", "/readyz")
         with connection.getresponse() as response:
             return response.status == http.HTTPStatus.OK
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
     finally:
         connection.close()

@@ -118,7 +118,7 @@ class SubprocessLauncher:
         try:
             async with self._http.get(self._ready_urls[node]) as response:
                 return response.status == 200
-        except (aiohttp.ClientError, TimeoutError, OSError):
+        except aiohttp.ClientError, TimeoutError, OSError:
             return False
 
 

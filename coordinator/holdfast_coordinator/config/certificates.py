@@ -13,7 +13,7 @@ import ssl
 import stat
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.wall_clock import utc_now
@@ -38,8 +38,6 @@ _UNKNOWN_CA = frozenset({2, 18, 19, 20, 21})
 TLS_PROTOCOLS: Final = (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +194,7 @@ def key_permission_warnings(key: Path) -> list[str]:
     return []
 
 
-class CertificateReloader(FileReloader[T]):
+class CertificateReloader[T](FileReloader[T]):
     """The TLS contexts of a node, reloaded when the certificate files change."""
 
     _retry_at = 0.0

@@ -6,7 +6,7 @@ Every error names the line or the setting and suggests a correction.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import yaml
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 FILE_BYTES_MAX: Final = 1024 * 1024
 """Maximum size of cluster.yml; a larger file was probably passed by mistake."""
 
-T = TypeVar("T", bound=msgspec.Struct)
 
 _MSGSPEC_PATH = re.compile(r"^(?P<what>.*?)(?: - at `(?P<path>[^`]*)`)?$", re.DOTALL)
 _UNKNOWN_FIELD = re.compile(r"^Object contains unknown field `(?P<name>.*)`$", re.DOTALL)
@@ -81,7 +80,7 @@ def read_config_text(path: Path) -> str:
         raise ConfigError(path, "", str(error)) from None
 
 
-def convert_document(path: Path, raw: Any, kind: type[T]) -> T:
+def convert_document[T: msgspec.Struct](path: Path, raw: Any, kind: type[T]) -> T:
     """Convert the result of `parse_yaml` to the struct type `kind`, or raise `ConfigError`."""
     try:
         return msgspec.convert(values.normalize_value(raw, kind, "$"), kind, strict=True)
@@ -184,6 +183,6 @@ def _value_at_setting_path(raw: Any, where: str) -> Any:
     for name, index in setting_paths.PATH_SEGMENT.findall(where):
         try:
             raw = raw[name] if name else raw[int(index)]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return None
     return raw

@@ -68,7 +68,7 @@ def find_setting_lines(text: str, paths: Sequence[str]) -> list[int | None]:
     """Return the line number in the YAML `text` of each setting in `paths`, or None where no line is found."""
     try:
         root = yaml.compose(text, Loader=yaml.SafeLoader) if paths else None
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         root = None
     return [_find_line(root, where) for where in paths]
 

@@ -152,9 +152,7 @@ class LockTableReplica:
         yield from self._machine.apply_in_steps(entry, outcomes)
         self._mark_readable()
 
-    def replay_privately(
-        self, machine: Machine, entries: Iterable[Entry]
-    ) -> Generator[None, None, None]:
+    def replay_privately(self, machine: Machine, entries: Iterable[Entry]) -> Generator[None]:
         """Apply `entries` to `machine`, a lock table not yet in service. Yield regularly, so that the event loop can run."""
         _prepare_for_store(machine)
         for entry in entries:

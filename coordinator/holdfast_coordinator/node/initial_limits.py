@@ -41,7 +41,7 @@ class InitialLimitsHost:
         """
         try:
             return hash_limits(msgspec.json.decode(encoded, type=Limits))
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             return None
 
     def use(self, encoded: bytes) -> None:

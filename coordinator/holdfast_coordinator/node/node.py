@@ -611,7 +611,7 @@ class Node:
 
     def load_snapshot(
         self, index: int, term: int, payload: bytes, attachments: Path | None = None
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Replace the lock table with the snapshot at log `index`, yielding regularly. `attachments` holds its RocksDB files.
 
         Callers whose operations the snapshot covers get an unknown outcome, because this node never applied them. A
@@ -624,7 +624,7 @@ class Node:
 
     def rebuild(
         self, payload: bytes | None, attachments: Path | None, entries: Sequence[bytes]
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Rebuild the lock table after damage: load the local snapshot `payload`, then replay `entries`. Yield regularly."""
         machine = Machine(self._limits)
         if payload is not None:
@@ -675,7 +675,7 @@ class Node:
                 self._on_version_report(peer, payload)
             elif self.engine.is_leader:
                 self._forwarding.receive_forwarded(peer, payload)
-        except (peer_levels.InvalidVersionReport, UnreadableMessage):
+        except peer_levels.InvalidVersionReport, UnreadableMessage:
             self.rejected_messages += 1
             log.warning("peer_message_rejected", peer=peer)
 

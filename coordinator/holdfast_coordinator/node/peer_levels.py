@@ -145,7 +145,7 @@ def decode_version_report(payload: bytes) -> VersionReport:
     """Decode a version report, ignoring fields added by later versions, or raise `InvalidVersionReport`."""
     try:
         kind, lowest, highest, level, version, *later = msgpack.unpackb(payload)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         raise InvalidVersionReport(
             "a peer's version report must be an array of at least five fields"
         ) from None

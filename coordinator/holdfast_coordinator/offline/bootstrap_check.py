@@ -38,7 +38,7 @@ def is_waiting_to_be_admitted(directory: Path) -> bool:
         line = (directory / PEERS_FILE_NAME).read_bytes().rpartition(b" ")[0]
         found = json.loads(line)
         return not found["founding"] and not found["known"]
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return False  # the file is missing, or the node will report the problem itself
 
 

@@ -44,7 +44,7 @@ def raise_open_file_limit() -> int:
     while wanted > soft:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             wanted //= 2
         else:
             return wanted

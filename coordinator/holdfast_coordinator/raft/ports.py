@@ -115,7 +115,7 @@ class Host(Protocol):
             entry counts as applied only when it finishes, and a restart before then applies it from the beginning.
         """
 
-    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None]:
         """Replace the state machine's state with a snapshot taken after entry `index`, in steps.
 
         The engine calls this at startup and when a leader sends a snapshot. Each step must take at most a few
@@ -157,7 +157,7 @@ class AttachmentHost(Protocol):
 
     def load_snapshot(
         self, index: int, term: int, payload: bytes, attachments: Path | None = None
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Load a snapshot as `Host.load_snapshot` does, given the directory of its attachments."""
 
     def use_attachments(self, directory: Path) -> None:
@@ -181,7 +181,7 @@ class RepairableHost(Protocol):
 
     def rebuild(
         self, payload: bytes | None, attachments: Path | None, entries: Sequence[bytes]
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Rebuild the state after `suspend`: load the snapshot `payload`, if any, then replay `entries`. Yield regularly.
 
         The replay has no side effects. Service resumes only at the end, so clients never see an older state.

@@ -81,7 +81,7 @@ class StallResponder:
             return
         try:
             raw, address = listening.accept()
-        except (BlockingIOError, InterruptedError, ConnectionError):
+        except BlockingIOError, InterruptedError, ConnectionError:
             return
         except OSError:  # out of descriptors or memory
             self.stop_accepting()

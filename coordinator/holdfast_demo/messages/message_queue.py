@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter, deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from holdfast_demo.messages.message_store import Message, Order
 from holdfast_demo.provider.provider_rules import Webhook
@@ -29,7 +29,7 @@ class ReconcileJob:
     older_than: float
 
 
-Task: TypeAlias = Message | Webhook | ReconcileJob
+type Task = Message | Webhook | ReconcileJob
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ import json
 import re
 from functools import lru_cache
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import msgspec
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-Cells: TypeAlias = "Sequence[object] | str"
+type Cells = Sequence[object] | str
 """The values of one record in column order (None if missing), or an error message for an invalid line."""
 
 FILE_BYTES_MAX: Final = 512 * 1024 * 1024
@@ -106,7 +106,7 @@ class RecordReader:
                 if line.count('":') == len(found) and '" ' not in line and "\t" not in line:
                     yield number, self._with_optional_json_field(pick(found), found)
                     continue
-            except (ValueError, TypeError, KeyError, RecursionError):
+            except ValueError, TypeError, KeyError, RecursionError:
                 pass  # the slower parser below reports the reason
             if line.strip():
                 yield number, self._parse_json_record(line)
@@ -114,7 +114,7 @@ class RecordReader:
     def _parse_json_record(self, text: str) -> Cells:
         try:
             found = json.loads(text, object_pairs_hook=_JsonPairs)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return "not a JSON object"
         return self._extract_columns(found)
 
@@ -174,7 +174,7 @@ class RecordReader:
                 return
             try:
                 found, place = scan(text, place)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 raise FileFormatError("invalid JSON; export the file again", line) from None
             yield line, self._extract_columns(found)
 
@@ -281,6 +281,6 @@ def _is_multiline_json(beginning: str) -> bool:
         return False
     try:
         _, end = json.JSONDecoder().raw_decode(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return "\n" in text[:end]

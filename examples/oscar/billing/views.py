@@ -45,7 +45,7 @@ def receive_event(request: HttpRequest) -> HttpResponse:
     signature, secret = request.headers.get("Stripe-Signature", ""), settings.STRIPE_WEBHOOK_SECRET
     try:
         event = stripe.Webhook.construct_event(request.body, signature, secret)
-    except (ValueError, stripe.SignatureVerificationError):
+    except ValueError, stripe.SignatureVerificationError:
         return HttpResponseBadRequest()
     for transfer in Transfer.objects.filter(pk=gateway.read_transfer_id(event.data.object)):
         payments.settle(transfer.pk)

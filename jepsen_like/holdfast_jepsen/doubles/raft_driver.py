@@ -11,7 +11,7 @@ from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -54,11 +54,8 @@ class DrivenProcess:
         return 0.0
 
 
-P = TypeVar("P", bound=DrivenProcess)
-
-
 @dataclass(slots=True, eq=False)
-class Link(Generic[P]):
+class Link[P: DrivenProcess]:
     """One direction of a connection, as a queue of (arrival time, message). A message of None marks the connection's close."""
 
     sender: P
@@ -67,7 +64,7 @@ class Link(Generic[P]):
     is_full: bool = False
 
 
-class RaftDriver(Generic[P]):
+class RaftDriver[P: DrivenProcess]:
     """Runs processes deterministically in virtual time. A subclass starts and connects them, and may extend each step."""
 
     def __init__(self, clock: VirtualClock) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 PREFIX: Final = "payments/"
 COLLECT: Final = "collect"
@@ -128,4 +128,4 @@ class Answered:
     token: int = 0
 
 
-Event: TypeAlias = Lookup | Send | Booking | Answered
+type Event = Lookup | Send | Booking | Answered

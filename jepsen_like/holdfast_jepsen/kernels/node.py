@@ -239,7 +239,7 @@ class ChecksumHost:
         self._set_state(index, term, zlib.crc32(payload, self.state))
         return self._config.peers[: index % 2]
 
-    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None]:
         """Replace the checksum with the one in a snapshot, after yielding once to simulate an incremental load."""
         yield
         self._history.situations[Situation.SNAPSHOT_INSTALLED] += self.announced[0] is not None

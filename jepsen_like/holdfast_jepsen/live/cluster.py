@@ -131,7 +131,7 @@ async def _request(method: str, url: str, **options: Any) -> Any:
     try:
         async with aiohttp.request(method, url, timeout=HTTP_TIMEOUT, **options) as response:
             return await response.json(content_type=None) if response.status == 200 else None
-    except (aiohttp.ClientError, TimeoutError, OSError):
+    except aiohttp.ClientError, TimeoutError, OSError:
         return None
 
 

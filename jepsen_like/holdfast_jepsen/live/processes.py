@@ -9,23 +9,24 @@ import os
 import subprocess
 from pathlib import Path
 from signal import SIGCONT, SIGSTOP
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from holdfast_jepsen.live.net.network import Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
-T = TypeVar("T")
 POLL_SECONDS = 0.25
 SIGSTOP_TIMEOUT_SECONDS = 1.0
 """The time for SIGSTOP to take effect."""
 
 
 @overload
-async def poll(attempt: Callable[[], Awaitable[T]], seconds: float, interval: float = ...) -> T: ...
+async def poll[T](
+    attempt: Callable[[], Awaitable[T]], seconds: float, interval: float = ...
+) -> T: ...
 @overload
-async def poll(attempt: Callable[[], T], seconds: float, interval: float = ...) -> T: ...
+async def poll[T](attempt: Callable[[], T], seconds: float, interval: float = ...) -> T: ...
 async def poll(attempt: Callable[[], Any], seconds: float, interval: float = POLL_SECONDS) -> Any:
     """Repeat `attempt`, which may be asynchronous, until its result is true or `seconds` have passed. Return its last result."""
     loop = asyncio.get_running_loop()

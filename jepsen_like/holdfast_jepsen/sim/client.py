@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.world import World
     from holdfast_jepsen.workload.parameters import WorkloadParameters
 
-C = TypeVar("C", bound=ClientRequestChecker)
 
 STREAM_CLIENT_SHARE = 0.75
 """The share of the clients on simulated sockets that use the stream. The others use plain HTTP."""
@@ -128,7 +127,7 @@ class SimTransport:
         """Return whether the node responds to an empty request within `seconds`."""
         try:
             await self.send_bytes(endpoint, PROBE, seconds, is_frame=False)
-        except (NotSent, NoResponse):
+        except NotSent, NoResponse:
             return False
         return True
 
@@ -235,7 +234,9 @@ class SimClient(Client):
         self.uses_stream = self.options_rng.chance(STREAM_CLIENT_SHARE)
         gateway.on_new_client(self)
 
-    def check_requests(self, report: Callable[[str], None], checker_class: type[C]) -> C:
+    def check_requests[C: ClientRequestChecker](
+        self, report: Callable[[str], None], checker_class: type[C]
+    ) -> C:
         """Create and return a checker of this client's requests, which calls `report` with each violation."""
         checker = checker_class(self.clock.now, self._ran_since, self.timeout, report)
         self.recorder.checker = checker

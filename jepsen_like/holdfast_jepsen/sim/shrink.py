@@ -8,7 +8,7 @@ number of runs is bounded, so the result is short but not always minimal.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.history.violations import (
     kind_of,
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.options import RunOptions
     from holdfast_jepsen.sim.run import RunResult
 
-T = TypeVar("T")
 
 RUNS_MAX: Final = 80
 """The default limit on the runs of one shrink. A run takes a second or two, so shrinking takes a few minutes at most."""
@@ -68,7 +67,7 @@ def shrink(
     return remove_chunks(kept, try_only)
 
 
-def remove_chunks(
+def remove_chunks[T](
     items: tuple[T, ...], still_fails: Callable[[tuple[T, ...]], bool]
 ) -> tuple[T, ...]:
     """Remove ever smaller chunks of `items` as long as the rest `still_fails`, and return that rest."""

@@ -13,7 +13,7 @@ import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.client import AsyncClient
 from holdfast.connection.failures import BUSY_CODES
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.ledger import LedgerServices
     from holdfast_jepsen.workload.parameters import WorkloadParameters
 
-T = TypeVar("T")
 
 FINAL_CHECK_WAIT_SECONDS, FINAL_CHECK_PAUSE_SECONDS = 2.0, 0.05
 """The final check's wait for each key and its pause after an error, on the library's clock."""
@@ -139,7 +138,7 @@ class Client:
         """Return the `timeout` setting for each `AsyncClient` that this workload process creates, in seconds on its own clock."""
         return self.mix.attempts * self.mix.timeout_ns / SECOND / self.mix.pace
 
-    async def call_external_service(self, decide: Callable[[], T]) -> T:
+    async def call_external_service[T](self, decide: Callable[[], T]) -> T:
         """Call a service outside the cluster: run its handler `decide` when the request arrives there, and return the result."""
         raise NotImplementedError
 

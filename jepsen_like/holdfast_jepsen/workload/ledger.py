@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.fencing import Stale
 from holdfast_jepsen.history.payments import Answer, Write
@@ -33,7 +33,6 @@ DUPLICATE_PROBABILITY: Final = 0.6
 LOST_RESPONSE_PROBABILITY: Final = 0.03
 """The probability that the response to a commit is lost."""
 CAPTURE_ATTEMPTS_MAX: Final = 3
-T = TypeVar("T")
 
 
 class LedgerStore(Protocol):
@@ -188,7 +187,7 @@ class LedgerClient(Protocol):
     def true_time(self) -> int:
         """Return the harness's reference time in nanoseconds, which timestamps the recorded ledger writes."""
 
-    async def call_external_service(self, decide: Callable[[], T]) -> T:
+    async def call_external_service[T](self, decide: Callable[[], T]) -> T:
         """Run `decide` when the request reaches the ledger, and return its result after the network delay."""
 
 

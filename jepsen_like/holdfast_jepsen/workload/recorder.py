@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol
 
 from holdfast import wire
 from holdfast.connection.error_responses import http_status_of_error
@@ -50,7 +50,7 @@ REDUNDANT_RETRIES_MAX = 5
 HEARTBEAT_SESSION = re.compile("[0-9a-f]{64}")
 """The id of the session that all reconcilers share. They renew it before opening it, so a refusal does not mean that it ended."""
 
-TryOutcome: TypeAlias = Response | BaseException | None
+type TryOutcome = Response | BaseException | None
 """The result of one try of a request: its response, its error, or None if the try was abandoned."""
 
 

@@ -123,7 +123,7 @@ async def _read_holder(client: Client, key: str) -> None:
     called = client.true_time
     try:
         value, fence = await _send_command(client, "EVAL", READ_SCRIPT, 1, key)
-    except (NotSent, NoResponse):
+    except NotSent, NoResponse:
         return
     if value == LIBRARY_HOLDER_VALUE:
         return
@@ -202,7 +202,7 @@ class _Lock:
         while client.clock.now() < self._ends_at:
             try:
                 return await _send_command(client, "FENCE", self._key, self._value) or 0
-            except (NotSent, NoResponse):
+            except NotSent, NoResponse:
                 await asyncio.sleep(FENCE_RETRY_DELAY_MS * client.mix.pace / 1000)
         return 0
 

@@ -77,7 +77,7 @@ async def node(ca: trustme.CA) -> AsyncIterator[Callable[..., Any]]:
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             try:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode()
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except asyncio.IncompleteReadError, ConnectionError:
                 return writer.close()
             lines = [line.partition(": ") for line in head.splitlines()[1:] if line]
             told.append(

@@ -16,9 +16,7 @@ from celery import Celery
 
 from holdfast.contrib.celery import client_of
 
-HEADERS = {"strings": "from __future__ import annotations\n"}
-if sys.version_info >= (3, 14):
-    HEADERS["deferred"] = ""
+HEADERS = {"strings": "from __future__ import annotations\n", "deferred": ""}
 
 IMPORTS = """
 import functools

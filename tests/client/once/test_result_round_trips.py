@@ -395,7 +395,7 @@ class Merged(BaseModel):
 
 class Node(BaseModel):
     child: typing.Self | None = None
-    later: "Later | None" = None
+    later: Later | None = None
 
 
 @dataclasses.dataclass
@@ -497,7 +497,7 @@ def test_stored_result_decodes_even_if_it_no_longer_passes_validation(tmp_path):
         abc.Callable[[], int],
         abc.Awaitable[int],
         typing.BinaryIO,
-        Box[abc.Generator[int, None, None]],
+        Box[abc.Generator[int]],
         model_with(Money),
         model_with(list[Money] | None, None),
         model_with(Annotated[Money, WRITE_MONEY]),

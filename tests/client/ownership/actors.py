@@ -11,7 +11,6 @@ import contextvars
 import enum
 import functools
 import queue
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -69,7 +68,7 @@ class Route:
     @property
     def starts_task(self) -> bool:
         if self.carrier is Carrier.WAIT_FOR:
-            return sys.version_info < (3, 12)  # later versions await in the caller's task
+            return False  # it awaits in the caller's task
         return self.carrier in TASK_CARRIERS
 
     @property

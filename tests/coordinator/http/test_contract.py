@@ -92,7 +92,7 @@ def test_openapi_enums_match_state_machine():
 def _pack(context: Any, value: Any) -> bytes:
     try:
         return msgspec.msgpack.encode(value)
-    except (TypeError, OverflowError, UnicodeEncodeError):
+    except TypeError, OverflowError, UnicodeEncodeError:
         # What msgpack cannot carry is sent as something that is no msgpack: as negative as it was meant to be.
         return b"\xc1"
 

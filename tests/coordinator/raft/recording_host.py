@@ -33,7 +33,7 @@ class RecordingHost:
         self.applied.append((index, term, payload))
         return self.awaited_at
 
-    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None]:
         """Restore the applied payloads from a snapshot, which is their msgpack-encoded list."""
         yield
         self.applied[:] = [(0, 0, each) for each in msgpack.unpackb(payload)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import shutil
 import subprocess
 import sys
 
@@ -27,41 +26,19 @@ CORPUS = (3, 7, 12)
 """Seeds that are kept. Whoever finds a seed that was invalid adds it here, with what it was in the track record."""
 
 
-VERSIONS = ("3.11", "3.12", "3.13", "3.14")
-
-
-def interpreters() -> tuple[list[str], list[str]]:
-    """Return the Python interpreters that can import the harness, and the versions that are missing or cannot."""
-    usable, absent = [sys.executable], []
-    for version in VERSIONS:
-        if version == f"{sys.version_info.major}.{sys.version_info.minor}":
-            continue
-        path = shutil.which(f"python{version}")
-        command = [path or "", "-c", "import holdfast_jepsen.sim.run"]
-        if path and subprocess.run(command, capture_output=True, check=False).returncode == 0:  # noqa: S603
-            usable.append(path)
-        else:
-            absent.append(version)
-    return usable, absent
-
-
-def trace_hash_elsewhere(seed: int, hash_seed: str, python: str = sys.executable) -> str:
+def trace_hash_elsewhere(seed: int, hash_seed: str) -> str:
     """Return the trace hash of a simulated run in a subprocess with the given `PYTHONHASHSEED`."""
     program = f"from holdfast_jepsen.sim.run import run; print(run({seed}, fault_seconds={SECONDS}).trace_hash)"
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
     done = subprocess.run(  # noqa: S603
-        [python, "-c", program], env=environment, capture_output=True, text=True, check=True
+        [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
     )
     return done.stdout.strip()
 
 
 @pytest.mark.release
-def test_same_seed_gives_same_trace_across_processes_and_interpreters() -> None:
-    usable, absent = interpreters()
-    print(  # noqa: T201 - an interpreter that is not here must not be taken for one that agreed
-        f"without these interpreters, which are not here: {', '.join(absent) or 'none'}"
-    )
-    hashes = {trace_hash_elsewhere(11, str(n), python) for n, python in enumerate(usable, 1)}
+def test_same_seed_gives_same_trace_across_processes() -> None:
+    hashes = {trace_hash_elsewhere(11, hash_seed) for hash_seed in ("1", "2")}
     assert hashes == {run(11, fault_seconds=SECONDS).trace_hash}
 
 

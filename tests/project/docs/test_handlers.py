@@ -136,7 +136,7 @@ class Trial:
             return IN_DOUBT
         except RefundRefused:
             return DECLINED
-        except (TimeoutError, asyncio.CancelledError, SystemExit, Killed):
+        except TimeoutError, asyncio.CancelledError, SystemExit, Killed:
             if self.injected is None:
                 raise
             return INTERRUPTED

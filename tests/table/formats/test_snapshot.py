@@ -121,7 +121,7 @@ def test_large_snapshot_is_loaded_in_steps_of_bounded_size(
         machine.apply(Entry(1, 0, ((Origin("n1", 1, number + 1), operation),)))
     read: list[Machine] = []
 
-    def to_the_end() -> Generator[None, None, None]:
+    def to_the_end() -> Generator[None]:
         read.append((yield from Machine.restore_in_steps(machine.snapshot(), Limits())))
 
     steps = sum(1 for _ in to_the_end())

@@ -150,7 +150,7 @@ class Batch:
                 retain=None if decision.result is None else self._retain,
                 new_idempotency_key=decision.action == REOPEN_NEW_KEY,
             )
-        except (holdfast.Unreachable, holdfast.Refused, holdfast.Unsuitable):
+        except holdfast.Unreachable, holdfast.Refused, holdfast.Unsuitable:
             item.status, item.detail = before
             raise
         if is_resolved:

@@ -191,7 +191,7 @@ def build_declined_result(name: str) -> str:
 def _canonicalize_json(text: str) -> bytes | None:
     try:
         return msgspec.json.encode(msgspec.json.decode(text), order="sorted")
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return None
 
 

@@ -127,7 +127,7 @@ def _apply_or_exit(request: FileRequest, report: _Report) -> None:
     try:
         if report.open_items:
             call_client_or_exit(request.endpoints, batch.apply)
-    except (click.exceptions.Exit, KeyboardInterrupt):
+    except click.exceptions.Exit, KeyboardInterrupt:
         report.finish("incomplete", has_run=True)
         print_warning("the run was interrupted; it is safe to run the command again")
         raise

@@ -44,7 +44,7 @@ def decode_table(data: bytes, encoding: str | None) -> str:
     try:
         text = data.decode(encoding)
         require_utf8(text)
-    except (UnicodeError, UnreadableFile):
+    except UnicodeError, UnreadableFile:
         raise UnreadableFile(
             f'is not {encoding} text; correct --encoding, or save it as UTF-8 ("CSV UTF-8")'
         ) from None

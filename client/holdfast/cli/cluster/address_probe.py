@@ -67,7 +67,7 @@ async def probe_http(cluster: str, node: str, url: str) -> str | None:
         found = view.node, view.cluster
     except aiohttp.ClientSSLError as error:
         return f"fails TLS ({describe_connect_error(error)})"
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return NO_ANSWER
     except ValueError:
         return "is not a node's HTTP port"

@@ -107,5 +107,5 @@ async def _read_liveness(url: str, tls: ssl.SSLContext | None) -> str:
             http.get(url + wire.HEALTH_PATH, ssl=tls or True, allow_redirects=False) as response,
         ):
             return (await response.content.read(wire.BODY_BYTES_MAX)).decode(errors="replace")
-    except (aiohttp.ClientError, OSError):
+    except aiohttp.ClientError, OSError:
         return ""  # the other findings already report the member as down

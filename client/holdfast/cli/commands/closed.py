@@ -145,7 +145,7 @@ def closed(
     listing = _Listing(query, writer)
     try:
         following = call_client_or_exit(endpoints, listing.print_pages)
-    except (click.exceptions.Exit, KeyboardInterrupt):
+    except click.exceptions.Exit, KeyboardInterrupt:
         listing.break_off()
         raise
     listing.finish(following, as_json=as_json)
@@ -186,7 +186,7 @@ class _Listing:
             is_filtered = query.has_time_range or query.by == "declined"
             page = await self._read_page(client, after, None if is_filtered else room)
             received = decode_response(page.raw, RawItems).closed or ()
-            rows = list(map(ListedKey, page.closed, received))
+            rows = list(map(ListedKey, page.closed, received, strict=False))
             if query.by == "declined":
                 rows = [each for each in rows if each.closed.error is not None]
             if query.needs_done_times:

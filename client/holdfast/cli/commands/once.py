@@ -35,7 +35,7 @@ def _check_result(context: click.Context, option: click.Parameter, text: str) ->
         raise click.BadParameter(f"it has {size} bytes, and the limit is {wire.RESULT_BYTES_MAX}")
     try:
         msgspec.json.decode(text)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise click.BadParameter(f"{text!r} is not JSON; put text in double quotes") from None
     if wire.read_error_name(text) is not None:
         raise click.BadParameter(f"{text!r} would mark the key as declined; give a plain value")

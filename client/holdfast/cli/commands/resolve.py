@@ -321,7 +321,7 @@ async def _read(
         closed = lock.closed
         if closed is None and lock.holders:  # only a listing shows a key that is being recovered
             closed = next(iter((await client.closures(key, limit=1)).closed), None)
-    except (holdfast.NotAllowed, holdfast.Unsuitable):  # the request is checked separately
+    except holdfast.NotAllowed, holdfast.Unsuitable:  # the request is checked separately
         return None, False
     if closed is None or (closed.key, closed.token) != (key, token):
         return None, any(each.token == token for each in lock.holders)

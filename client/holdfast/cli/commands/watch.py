@@ -92,7 +92,7 @@ def _stdout_pipe_descriptor() -> int | None:
     try:
         output = sys.stdout.fileno()
         return output if stat.S_ISFIFO(os.fstat(output).st_mode) else None
-    except (OSError, ValueError):  # closed, or replaced by an object without a descriptor
+    except OSError, ValueError:  # closed, or replaced by an object without a descriptor
         return None
 
 

@@ -282,7 +282,7 @@ def _decode_object(line: bytes) -> dict[str, Any]:
     """Parse `line` as a JSON object. Return an empty dict if it is not one."""
     try:
         return msgspec.json.decode(line, type=dict[str, Any])
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return {}
 
 

@@ -10,15 +10,13 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import holdfast
 from holdfast import wire
 from holdfast.cli.output import print_warning
 from holdfast.cli.records.record_file import Block
 from holdfast.portable import RECORDS_PER_IMPORT_MAX, RECORDS_PER_PAGE_MAX, PortableRecord
-
-T = TypeVar("T")
 
 BATCH_BYTES_MAX: Final = wire.BODY_BYTES_MAX - 4 * 1024
 """The size of a batch as JSON, which leaves room for the longest prefix and operator."""
@@ -50,11 +48,11 @@ class RequestPool:
         self._executor.shutdown(wait=False, cancel_futures=True)
         self.client.close()
 
-    def submit(self, request: Callable[[], T]) -> Future[T]:
+    def submit[T](self, request: Callable[[], T]) -> Future[T]:
         """Run `request` with retries in a thread, and return the future of its response."""
         return self._executor.submit(self._run_with_retries, request)
 
-    def _run_with_retries(self, request: Callable[[], T]) -> T:
+    def _run_with_retries[T](self, request: Callable[[], T]) -> T:
         for _ in range(TRIES_MAX - 1):
             try:
                 response = request()

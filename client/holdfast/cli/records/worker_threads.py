@@ -11,12 +11,12 @@ import contextvars
 import threading
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-_Inbox: TypeAlias = "SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]"
+type _Inbox = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]
 """The next job of one worker, or None to end the worker."""
 
 

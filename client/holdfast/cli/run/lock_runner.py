@@ -27,7 +27,6 @@ from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import connect
 from holdfast.cli.errors import print_error_and_get_exit_code
 from holdfast.cli.formatting import describe_ending, format_resolve_command
-from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run.child import SignalRelay, run_child
 from holdfast.cli.run.environment import read_caller_environment
@@ -82,7 +81,9 @@ class LockCommandArguments:
     """Whether to suppress the message that the lock is held by another owner."""
 
 
-def waiting_options(command: CommandFunction) -> CommandFunction:
+def waiting_options[CommandFunction: Callable[..., object]](
+    command: CommandFunction,
+) -> CommandFunction:
     """Add `-n`, `-w` and `-E`, which work as in flock(1)."""
     nonblock = click.option(
         "-n", "--nonblock", is_flag=True, help="Fail immediately if the lock is held."
@@ -113,7 +114,9 @@ def parse_wait(nonblock: bool, wait: float | None) -> float | None:
     return 0.0 if nonblock else wait
 
 
-def ttl_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
+def ttl_option[CommandFunction: Callable[..., object]](
+    help_text: str,
+) -> Callable[[CommandFunction], CommandFunction]:
     """Return a decorator that adds `--ttl` with the given help text."""
     return click.option(
         "--ttl",
@@ -125,7 +128,9 @@ def ttl_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
     )
 
 
-def grace_option(command: CommandFunction) -> CommandFunction:
+def grace_option[CommandFunction: Callable[..., object]](
+    command: CommandFunction,
+) -> CommandFunction:
     """Add `--grace`."""
     return click.option(
         "--grace",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from aiohttp import hdrs, web
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from holdfast.cli.store_console.access import Access
     from holdfast.cli.store_console.calls import StoreCalls
 
-Body = TypeVar("Body", bound=msgspec.Struct)
 
 PAGE_KEYS: Final = 200
 """The keys that one query or script lists, which blocks Redis for a few milliseconds."""
@@ -195,7 +194,7 @@ class _Api:
             raise Problem(Code.UNKNOWN_OUTCOME, str(error)) from error
 
 
-async def _decode(request: web.Request, body_type: type[Body]) -> Body:
+async def _decode[Body: msgspec.Struct](request: web.Request, body_type: type[Body]) -> Body:
     return bodies.Decoder(body_type).decode(await request.read(), msgpack=False)
 
 

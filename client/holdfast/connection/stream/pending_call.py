@@ -5,7 +5,7 @@ A pending call ends with its connection. It has a future, but no task or timer.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from holdfast.connection.transport import NotSent
 
-CallResult: TypeAlias = "Entry | NotSent | NoResponse | None"
+type CallResult = Entry | NotSent | NoResponse | None
 """The result of a call's future: the response, the failure, or None if the call is slow and stays open."""
 
 

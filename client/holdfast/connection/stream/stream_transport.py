@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 
@@ -58,7 +58,7 @@ RETRY_AFTER_REFUSAL_SECONDS: Final = 60.0
 RETRY_AFTER_FAILURE_SECONDS: Final = 5.0
 """How long to use plain HTTP after a transient failure to open a stream."""
 
-_Opening: TypeAlias = "asyncio.Task[StreamConnection | float]"
+type _Opening = asyncio.Task[StreamConnection | float]
 
 
 class StreamTransport:

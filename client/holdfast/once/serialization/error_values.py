@@ -85,7 +85,7 @@ class StoredObject(Mapping[str, Any]):
         return self._fields[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._fields)
+        yield from self._fields
 
     def __len__(self) -> int:
         return len(self._fields)

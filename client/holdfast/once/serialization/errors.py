@@ -87,7 +87,7 @@ class FinalErrorCodec:
             attributes = dict(content.get("attributes") or {})
             content |= {"args": list(content["args"]), "attributes": attributes}
             named = self._classes_by_name.get(name)
-        except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        except ValueError, TypeError, LookupError, AttributeError, RecursionError:
             raise ValueError(
                 "the result is not a stored error that this version can read; correct it with `holdfast resolve`"
             ) from None
@@ -249,7 +249,7 @@ def _shrink(content: dict[str, Any], bytes_max: int) -> None:
     """Shorten or drop the largest values of the encoded exception `content` until it fits in `bytes_max`. Class names are kept."""
     args, attributes = content["args"], content["attributes"]
     while (excess := _size_of(content) - bytes_max) > 0:
-        places = [
+        places: list[tuple[Any, Any]] = [
             *([(content, "message")] if _size_of(content["message"]) > NAME_BYTES_MAX else []),
             *((args, at) for at in range(len(args))),
             *((attributes, name) for name in attributes),

@@ -10,11 +10,9 @@ import functools
 import sys
 import typing
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from holdfast.once.serialization.standard_types import LITERALS
-
-T = TypeVar("T")
 
 CLASSES_CACHED_MAX: Final = 1024
 """The number of classes whose description is kept. The limit matters only to programs that create classes without end."""
@@ -24,7 +22,7 @@ _SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer")
 _PARSERS: Final = ("BeforeValidator", "PlainValidator", "WrapValidator", "ValidateAs")
 
 
-def cache_by_class(function: Callable[[Any], T]) -> Callable[[Any], T]:
+def cache_by_class[T](function: Callable[[Any], T]) -> Callable[[Any], T]:
     """Cache the results of `function`, whose only argument is a class."""
     return functools.lru_cache(maxsize=CLASSES_CACHED_MAX)(function)
 
@@ -165,7 +163,7 @@ def _is_same_value(value: object, written: object) -> bool:
         return True
     try:
         return bool(written in (value, _adapter_for(Any).dump_python(value, mode="json")))
-    except (ValueError, TypeError):  # only the field's own serializer can write the value
+    except ValueError, TypeError:  # only the field's own serializer can write the value
         return True
 
 

@@ -112,7 +112,7 @@ class TaggedValue:
             try:
                 if type(member)(from_tagged(tagged.data, self._types)) is member:
                     return tagged.data
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 return {"name": member.name}
         self.withheld += tagged.withheld
         return {"name": member.name}

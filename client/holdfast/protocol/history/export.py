@@ -27,7 +27,7 @@ An export that lacks events which the node lost to damage has format 3, which in
 from __future__ import annotations
 
 from itertools import chain
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -46,7 +46,7 @@ FORMAT: Final = 1
 FORMAT_WITH_RESTORES: Final = 2
 FORMAT_WITH_GAPS: Final = 3
 
-_ChainedBlock: TypeAlias = "tuple[bytes, SealedEventBlock]"
+type _ChainedBlock = tuple[bytes, SealedEventBlock]
 """A sealed block, after the hash that it follows."""
 
 _encode_lines = msgspec.json.Encoder().encode_lines

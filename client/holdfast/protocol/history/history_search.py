@@ -8,7 +8,7 @@ a search keeps only its position, because the event log and the archive may be r
 from __future__ import annotations
 
 from bisect import bisect_right
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast import wire
 from holdfast.table.event_log import EventQuery, Probe, decode_event_heads, decode_key_events
@@ -29,7 +29,7 @@ PROBES_PER_STEP: Final = 24
 BYTES_PER_PROBE: Final = 64 << 10
 """Bytes of blocks in memory that one probe passes over without decoding them."""
 
-_Visit: TypeAlias = "tuple[int, int, list[EventRecord] | None]"
+type _Visit = tuple[int, int, list[EventRecord] | None]
 """A range of revisions that was searched, with the key's events in it, or None if no block was decoded."""
 
 

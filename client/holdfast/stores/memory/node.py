@@ -17,7 +17,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
 from holdfast.runtime.background import start_task, stop_tasks
 from holdfast.table.cleanup import clean_up_everything
@@ -47,8 +47,6 @@ TERM: Final = 1
 BOOT: Final = 1
 MICROSECOND_IN_MS: Final = 0.001
 """The tolerance that lets a deadline count as reached despite floating-point rounding."""
-
-T = TypeVar("T")
 
 
 class Wakeup(asyncio.Event):
@@ -145,7 +143,7 @@ class MemoryNode:
             raise AssertionError("a waiter was woken without an outcome")
         return waiting.outcome
 
-    def query_table(self, query: Callable[[Machine], T]) -> T:
+    def query_table[T](self, query: Callable[[Machine], T]) -> T:
         """Run a query on the lock table under the mutex. The query must not change the table or keep references into it."""
         with self._mutex:
             self._advance_time()

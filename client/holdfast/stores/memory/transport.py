@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -72,7 +72,6 @@ if TYPE_CHECKING:
     from holdfast.table.machine import Machine
     from holdfast.table.outcomes import LockView
 
-T = TypeVar("T")
 
 RECORDS_PER_STEP_MAX: Final = 256
 """The maximum number of events read while the table is locked; about two milliseconds of work."""
@@ -122,7 +121,7 @@ class MemoryTransport:
             )
         )
 
-    def _read_table(self, endpoint: str, query: Callable[[Machine], T]) -> T:
+    def _read_table[T](self, endpoint: str, query: Callable[[Machine], T]) -> T:
         self._check_open()
         try:
             return self._node.query_table(query)

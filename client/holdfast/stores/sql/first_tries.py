@@ -10,7 +10,7 @@ stop that thread at any time. For the same reason, this module has no mutex.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, TypeVarTuple
+from typing import TYPE_CHECKING
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.calls import acquires, endings
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from holdfast.runtime.threads import DaemonThreadPool
     from holdfast.stores.base import Refusal, StoreAcquireRequest
     from holdfast.stores.waiting import QueuedAcquireState
-
-Arguments = TypeVarTuple("Arguments")
 
 
 class FirstTries:
@@ -91,7 +89,7 @@ class FirstTries:
                 return outcome
         return self.transact_blocking(seconds, self.release_hold, session, token)
 
-    def transact_blocking(
+    def transact_blocking[*Arguments](
         self, seconds: float, work: Callable[[Connection, *Arguments], object], *args: *Arguments
     ) -> object:
         """Run any transaction on a thread of the store, and wait for it."""

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import itertools
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple, get_args
+from typing import TYPE_CHECKING, Final, get_args
 
 from holdfast.connection.transport import NotSent
 from holdfast.protocol import bodies, views
@@ -78,9 +78,6 @@ if TYPE_CHECKING:
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Granted
 
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 MARKING_WAIT_SECONDS: Final = 0.5
 """How long a listing waits for its update of due marks. A slower update goes on alone, so that it cannot fail the listing."""
@@ -369,8 +366,12 @@ class SqlStore(Store):
             with contextlib.suppress(RuntimeError):  # the event loop has already closed
                 self._notify_closed()
 
-    async def _write_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
+    async def _write_txn[*Arguments, T](
+        self, work: Callable[[Connection, *Arguments], T], *args: *Arguments
+    ) -> T:
         return await self._work.submit(partial(self._transact, work, *args, keeps_connection=True))
 
-    async def _read_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
+    async def _read_txn[*Arguments, T](
+        self, work: Callable[[Connection, *Arguments], T], *args: *Arguments
+    ) -> T:
         return await self._work.submit(partial(self._transact, work, *args, read_only=True))

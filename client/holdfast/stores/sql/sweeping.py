@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from sqlalchemy import select, update
@@ -44,9 +44,6 @@ if TYPE_CHECKING:
     from holdfast.runtime.threads import DaemonThreadPool
     from holdfast.stores.sql.runner.database import Database
 
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 SWEEP_EVERY_MS: Final = 60_000
 """The time between two rounds of the sweep, each of which passes over all tables."""
@@ -258,7 +255,7 @@ class Sweeper:
         if not any(are_unfinished):
             progress.move_cursor(name, after)
 
-    def _run_step(
+    def _run_step[*Arguments, T](
         self,
         work: Callable[[Connection, *Arguments], T],
         *args: *Arguments,

@@ -8,11 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import chain, pairwise
-from typing import Any, Final, TypeVar, overload
-
-K = TypeVar("K")
-V = TypeVar("V")
-Default = TypeVar("Default")
+from typing import Any, Final, overload
 
 ITEMS_PER_DICT: Final = 87_381
 """The items that fill one of CPython's table sizes exactly. Growing to that size takes about two milliseconds."""
@@ -21,7 +17,7 @@ FULL_DICTS_MAX: Final = 8
 """Beyond this many full dicts, new dicts are larger, so that lookups stay fast under a raised limit."""
 
 
-class ChainedDict(Mapping[K, V]):
+class ChainedDict[K, V](Mapping[K, V]):
     """A mapping in insertion order. Remove its items either with `pop` or with `pop_oldest`, never with both."""
 
     __slots__ = ("_dicts", "_oldest_keys", "_size_max", "count")
@@ -49,7 +45,7 @@ class ChainedDict(Mapping[K, V]):
     @overload
     def get(self, key: K, /) -> V | None: ...
     @overload
-    def get(self, key: K, /, default: V | Default) -> V | Default: ...
+    def get[Default](self, key: K, /, default: V | Default) -> V | Default: ...
     def get(self, key: K, /, default: Any = None) -> Any:
         """Return the value of a key, or `default`."""
         for each in self._dicts:

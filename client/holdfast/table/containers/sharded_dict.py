@@ -9,10 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, ValuesView
 from itertools import chain
-from typing import Any, Final, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
+from typing import Any, Final
 
 PLAIN_DICT_ITEMS_MAX: Final = 50_000
 """The size up to which a plain dict is kept: it is faster, and rebuilt in a few milliseconds."""
@@ -30,7 +27,7 @@ def shard_of_token(token: int) -> int:
     return token >> 16
 
 
-class ShardedDict(MutableMapping[K, V]):
+class ShardedDict[K, V](MutableMapping[K, V]):
     """A mapping made of one dict for each value of `shard_of`, which iterates shard by shard."""
 
     __slots__ = ("_count", "_shard_of", "_shards")
@@ -76,7 +73,7 @@ class ShardedDict(MutableMapping[K, V]):
         return _ShardedValues(self, self._shards)
 
 
-class _ShardedValues(ValuesView[V]):
+class _ShardedValues[V](ValuesView[V]):
     def __init__(self, mapping: Mapping[Any, V], shards: Mapping[int, dict[Any, V]]) -> None:
         super().__init__(mapping)
         self._shards = shards

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 CHUNK_KEYS_MAX: Final = 1_000
 """The length at which a list is split. An insertion into such a list takes well under a microsecond."""
 
-Key = TypeVar("Key", bound="str | tuple[Any, ...]")
 
-
-class SortedKeys(Generic[Key]):
+class SortedKeys[Key: str | tuple[Any, ...]]:
     """A set of keys that can be read in order from any key on."""
 
     __slots__ = ("_bounds", "_chunks")

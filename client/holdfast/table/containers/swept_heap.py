@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 STALE_ITEMS_SLACK: Final = 64
 """How far stale heap items may outnumber current ones before a sweep starts."""
@@ -19,10 +19,8 @@ STALE_ITEMS_SLACK: Final = 64
 SWEEP_BATCH_SIZE: Final = 64
 """The minimum number of heap items swept together, to amortize call overhead."""
 
-Item = TypeVar("Item", bound="tuple[Any, ...]")
 
-
-class LazyDeletionHeap(Generic[Item]):
+class LazyDeletionHeap[Item: tuple[Any, ...]]:
     """A min-heap with lazy deletion and incremental removal of stale items.
 
     Hot paths may `heappush` directly onto `items`, and can skip `sweep` while `needs_no_sweep`. `aside` is the heap being swept.

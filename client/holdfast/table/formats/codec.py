@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec.structs import astuple
@@ -50,10 +50,8 @@ EncodedOperation = msgspec.Raw
 EncodedWithOrigin = tuple[str, int, int, EncodedOperation]
 """An encoded operation with its origin: node name, boot number, sequence number, bytes."""
 
-T = TypeVar("T")
 
-
-class _LogEntrySchema(msgspec.Struct, Generic[T], array_like=True, forbid_unknown_fields=True):
+class _LogEntrySchema[T](msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     level: Annotated[int, msgspec.Meta(ge=LOWEST_LEVEL, le=HIGHEST_LEVEL)]
     term: Integer
     elapsed_ms: Integer

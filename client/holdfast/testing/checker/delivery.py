@@ -9,14 +9,14 @@ from __future__ import annotations
 import contextlib
 import inspect
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
 
 from holdfast.testing.checker.databases import use_profile
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-Role: TypeAlias = Literal["provider", "books", "ledger", "database", "handler"]
+type Role = Literal["provider", "books", "ledger", "database", "handler"]
 
 OUTAGE_CALLS_MAX: Final = 10
 """The number of provider calls that an outage fails: more than a usual retry loop makes, but finite for an unlimited loop."""

@@ -124,7 +124,7 @@ class Evidence:
         """Record that the handler has sent a request. Its fields are copied, because a retry may change them in place."""
         try:
             arguments = inspect.signature(function).bind(*args, **kwargs).arguments
-        except (TypeError, ValueError):  # the call is wrong, or the function has no signature
+        except TypeError, ValueError:  # the call is wrong, or the function has no signature
             arguments = {"args": args, **kwargs}
         arguments.pop("self", None)
         self.requests.append(Request(self.runs[-1], point.name, dict(_list_fields(arguments))))

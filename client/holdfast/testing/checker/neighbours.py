@@ -86,7 +86,7 @@ def _invent_order(worker: Worker, own: Arguments, change: Callable[[Any], object
             return {name: vary(each, f"{path}.{name}") for name, each in value.items()}
         return _replace_fields(value, lambda name: vary(getattr(value, name), f"{path}.{name}"))
 
-    args = tuple(map(vary, own[0], worker.parameter_names))
+    args = tuple(map(vary, own[0], worker.parameter_names, strict=False))
     return args + own[0][len(args) :], {name: vary(each, name) for name, each in own[1].items()}
 
 

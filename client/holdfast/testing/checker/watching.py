@@ -11,7 +11,7 @@ import inspect
 import re
 import sys
 from types import FunctionType, ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
 from holdfast.once.function import ONCE_ATTRIBUTE
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from contextlib import ExitStack
 
-Interceptor: TypeAlias = "Callable[[str, functools.partial[Any]], Any]"
+type Interceptor = Callable[[str, functools.partial[Any]], Any]
 """Gets the name of a call and a function that makes it, and returns the call's result."""
 
 DEPTH_MAX: Final = 5
@@ -250,7 +250,7 @@ def _exports(module: ModuleType, kind: type) -> bool:
 def _build_error(kind: type[Exception]) -> Exception:
     try:
         return kind("injected by check_handler")
-    except (TypeError, AttributeError):  # its constructor needs more than a message
+    except TypeError, AttributeError:  # its constructor needs more than a message
         plain = {"__str__": Exception.__str__, "__repr__": Exception.__repr__}
         printable: type[Exception] = type(kind.__name__, (kind,), plain)
         return printable.__new__(printable)

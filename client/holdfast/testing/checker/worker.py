@@ -11,7 +11,7 @@ import inspect
 import logging
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal
 from unittest import mock
 
 from holdfast.blocking import flows as blocking_flows
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from holdfast.testing.checker.delivery import Delivery, Role
     from holdfast.transactions.sqlalchemy.selection import Selection
 
-Action: TypeAlias = Literal["call", "settle", "reconcile"]
-Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
+type Action = Literal["call", "settle", "reconcile"]
+type Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 BODY: Final = "the handler"
 BOOK: Final = "book"

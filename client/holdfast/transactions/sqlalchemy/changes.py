@@ -129,7 +129,7 @@ def describe_changes(session: Session, position: int, unflushed: list[object]) -
             else "an earlier statement"
         )
     after = list_unflushed(session)
-    is_same = len(after) == len(unflushed) and all(map(operator.is_, after, unflushed))
+    is_same = len(after) == len(unflushed) and all(map(operator.is_, after, unflushed, strict=True))
     return "an object that is not flushed" if after and not is_same else None
 
 

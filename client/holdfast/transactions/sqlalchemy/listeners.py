@@ -18,13 +18,13 @@ import inspect
 import threading
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from sqlalchemy import Connection, event
 
 from holdfast.runtime.forks import ProcessLocal
 
-Listener: TypeAlias = Callable[..., None]
+type Listener = Callable[..., None]
 
 _CLASSES_PER_SEARCH: Final = 32
 """A search for objects stops all threads, for longer with each class. Every `sessionmaker` has a class of its own."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import weakref
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session
@@ -32,9 +32,7 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import SessionTransaction
 
 
-T = TypeVar("T")
-
-_References: TypeAlias = set[weakref.ref[T]]
+type _References[T] = set[weakref.ref[T]]
 """A set whose references remove themselves. Every session of the process adds to these sets, and a `WeakSet` is slower."""
 
 
@@ -120,11 +118,11 @@ def _note_use(session: Session, *_: object) -> None:
         _add_reference(_tracked, transaction)
 
 
-def _add_reference(references: _References[T], item: T) -> None:
+def _add_reference[T](references: _References[T], item: T) -> None:
     references.add(weakref.ref(item, references.discard))
 
 
-def _list_alive(references: _References[T]) -> list[T]:
+def _list_alive[T](references: _References[T]) -> list[T]:
     return [found for each in references.copy() if (found := each()) is not None]
 
 

@@ -9,7 +9,7 @@ import asyncio
 import dataclasses
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,7 +20,7 @@ from click.core import ParameterSource
 from holdfast.cli import exit_codes
 from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import endpoints_option
-from holdfast.cli.options import CommandFunction, json_option
+from holdfast.cli.options import json_option
 from holdfast.cli.output import (
     create_console,
     create_table,
@@ -54,7 +54,9 @@ class _Preview(msgspec.Struct, frozen=True):
     request: _ProposedChange
 
 
-def _confirmation_options(command: CommandFunction) -> CommandFunction:
+def _confirmation_options[CommandFunction: Callable[..., object]](
+    command: CommandFunction,
+) -> CommandFunction:
     yes = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
     dry_run = click.option(
         "--dry-run", is_flag=True, help="Show the difference and change nothing."

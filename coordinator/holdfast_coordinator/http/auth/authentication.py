@@ -125,7 +125,7 @@ async def _read_named_keys(request: web.Request, read_body: BodyReader) -> _Name
         return _NamedKeys(request.query.get("key"), prefix=request.query.get("prefix"))
     try:
         return await read_body(request, _decode_named_keys)
-    except (Problem, web.HTTPException, msgspec.MsgspecError, ValueError, RecursionError):
+    except Problem, web.HTTPException, msgspec.MsgspecError, ValueError, RecursionError:
         return _NamedKeys()
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -39,8 +39,6 @@ _SESSION_OPERATION_TYPES: Final = (
 )
 _HASH_PERSONALIZATION: Final = b"holdfast session"
 
-O = TypeVar("O", bound="Operation")  # noqa: E741 - an operation
-
 
 def derive_scoped_session_id(identity: Identity, session: str) -> str:
     """Derive the lock table's session id by hashing the identity's name with the client's session id."""
@@ -53,7 +51,7 @@ def derive_scoped_session_id(identity: Identity, session: str) -> str:
     return base64.urlsafe_b64encode(digest).decode().rstrip("=")
 
 
-def scope_session_id(identity: Identity, operation: O) -> O:
+def scope_session_id[O: Operation](identity: Identity, operation: O) -> O:
     """Return the operation with the client's session id replaced by the identity-scoped id.
 
     A `ReopenSession`, by which a client reports that it has used another cluster, is limited to the keys that the identity may

@@ -8,7 +8,7 @@ depend on the keys that it omits.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from holdfast.protocol.history.history_views import ExplanationView
     from holdfast.protocol.views import DeadlockEdgeView, LockState, QueuedView
     from holdfast_coordinator.access import Identity
-
-WaiterViewT = TypeVar("WaiterViewT", bound="QueuedView")
 
 
 def build_read_check(identity: Identity) -> Callable[[str], bool]:
@@ -64,5 +62,5 @@ def redact_deadlock_cycle(
     ]
 
 
-def _redact_waiter(identity: Identity, waiter: WaiterViewT) -> WaiterViewT:
+def _redact_waiter[WaiterViewT: QueuedView](identity: Identity, waiter: WaiterViewT) -> WaiterViewT:
     return msgspec.structs.replace(waiter, keys=filter_readable_keys(identity, waiter.keys))

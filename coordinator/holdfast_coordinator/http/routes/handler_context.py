@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 from aiohttp import hdrs, web
@@ -62,12 +62,6 @@ _JSON_HEADERS: Final = {"Content-Type": wire.MEDIA_JSON, "Cache-Control": "no-st
 _MSGPACK_HEADERS: Final = {"Content-Type": wire.MEDIA_MSGPACK, "Cache-Control": "no-store"}
 _encode_json = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
-
-B = TypeVar("B")
-O = TypeVar("O", bound=TableOutcome)  # noqa: E741 - an outcome
-T = TypeVar("T")
-S = TypeVar("S", bound=msgspec.Struct)
-P = TypeVar("P", bound="IncrementalScan")
 
 
 class IncrementalScan(Protocol):
@@ -120,7 +114,9 @@ class HandlerContext:
             return ConfigReloadedView(await self.node.reload_addresses())
         return await self.reloader()
 
-    def build_operation(self, parse: Callable[[B, Callable[[], str], Limits], T], body: B) -> T:
+    def build_operation[B, T](
+        self, parse: Callable[[B, Callable[[], str], Limits], T], body: B
+    ) -> T:
         """Validate a request body against the limits, and return its operation or raise `Problem`."""
         try:
             return parse(body, self.new_session, self.machine_limits)
@@ -129,7 +125,7 @@ class HandlerContext:
                 raise  # each attempt gets a new session, so this is no retry
             return self.build_possible_retry(partial(parse, body, self.new_session), problem)
 
-    def build_possible_retry(self, build: Callable[[Limits], T], problem: Problem) -> T:
+    def build_possible_retry[T](self, build: Callable[[Limits], T], problem: Problem) -> T:
         """Call `build` with relaxed limits, in case the request is a retry from before a limit changed. Else raise `problem`.
 
         For example, an acquire is granted, its response is lost, and then `ttl_ms_max` is lowered. The retry must still get the
@@ -141,7 +137,9 @@ class HandlerContext:
                 return operation
         raise problem
 
-    async def submit(self, identity: Identity, operation: Operation, expected: type[O]) -> O:
+    async def submit[O: TableOutcome](
+        self, identity: Identity, operation: Operation, expected: type[O]
+    ) -> O:
         """Submit an operation on behalf of `identity` and return its successful outcome.
 
         Raises:
@@ -190,7 +188,7 @@ class HandlerContext:
             )
         raise problem_from_refusal(refusal, self.node.session_ref)
 
-    async def run_in_time_slice(self, read_table: Callable[[Machine], T]) -> T:
+    async def run_in_time_slice[T](self, read_table: Callable[[Machine], T]) -> T:
         """Run a slow function on the lock table in its own time slice, and return the result."""
         await self.time_slices.wait_for_slice()
         machine = await self.node.readable_table()
@@ -200,7 +198,7 @@ class HandlerContext:
         finally:
             self.time_slices.charge_time(self.metrics.now() - began)
 
-    async def scan_in_slices(
+    async def scan_in_slices[P: IncrementalScan, S: msgspec.Struct](
         self, scan: P, consistency: queries.Consistency, build_page: Callable[[Machine, P], S]
     ) -> S:
         """Run a lock table scan in time slices, and build the result page in the same slice as the last step."""
@@ -214,17 +212,19 @@ class HandlerContext:
             pass
         return self.add_lag_if_local_read(page, consistency)
 
-    async def read_in_slices(
+    async def read_in_slices[S: msgspec.Struct](
         self, read: Callable[[State], ReadSteps[S]], consistency: queries.Consistency
     ) -> S:
         """Run a generator that reads the lock table in time slices, and return its result."""
         return await self.scan_in_slices(SlicedRead(read), consistency, lambda _, scan: scan.result)
 
-    def add_lag_if_local_read(self, view: S, consistency: queries.Consistency) -> S:
+    def add_lag_if_local_read[S: msgspec.Struct](
+        self, view: S, consistency: queries.Consistency
+    ) -> S:
         """Return `view`, marked with this node's lag if the read was local."""
         return views.mark_as_local_read(view, self.node.lag_ms) if consistency == "local" else view
 
-    async def respond_with_table_read(
+    async def respond_with_table_read[S: msgspec.Struct](
         self,
         request: web.Request,
         consistency: queries.Consistency,
@@ -260,7 +260,7 @@ def build_response(request: web.BaseRequest, body: Any, status: int = 200) -> we
     return web.Response(body=_encode_json(body), status=status, headers=_JSON_HEADERS)
 
 
-def fit_page(items: Iterable[S]) -> list[S]:
+def fit_page[S: msgspec.Struct](items: Iterable[S]) -> list[S]:
     """Return the leading `items`, stopping once their size reaches `PAGE_BYTES_MAX`. Size is measured after JSON escaping."""
     page, size = [], 0
     for item in items:
@@ -271,14 +271,14 @@ def fit_page(items: Iterable[S]) -> list[S]:
     return page
 
 
-async def read_body_rejecting_query(request: web.Request, decode: Callable[..., B]) -> B:
+async def read_body_rejecting_query[B](request: web.Request, decode: Callable[..., B]) -> B:
     """Read and decode the request body, rejecting any query parameters."""
     if request.rel_url.raw_query_string:
         parse_query(request, queries.NO_PARAMETERS)
     return await read_body(request, decode)
 
 
-async def read_query_or_body(
+async def read_query_or_body[B](
     request: web.Request,
     allowed: frozenset[str],
     parse: Callable[[dict[str, str]], B],
@@ -291,7 +291,7 @@ async def read_query_or_body(
     return await read_body(request, decode) if is_post else parse(values), consistency
 
 
-async def read_body(request: web.Request, decode: Callable[..., B]) -> B:
+async def read_body[B](request: web.Request, decode: Callable[..., B]) -> B:
     """Read and decode a JSON or msgpack request body, enforcing the size and time limits."""
     headers = request.headers
     msgpack = media.is_msgpack_content_type(headers.get(hdrs.CONTENT_TYPE))

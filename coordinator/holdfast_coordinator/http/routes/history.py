@@ -146,7 +146,7 @@ class HistoryHandlers:
             ) is not None:
                 await stream.send(piece)
             await stream.send_last_chunk(b"")
-        except (SlowReaderError, NoLongerKept, ArchiveDamaged):
+        except SlowReaderError, NoLongerKept, ArchiveDamaged:
             stream.abort()
         return stream.response
 

@@ -6,7 +6,7 @@ Responses omit the keys that the client may not read.
 from __future__ import annotations
 
 from itertools import chain
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from holdfast_coordinator.access import Identity
     from holdfast_coordinator.http.routes.sliced_read import ReadSteps
 
-R = TypeVar("R", "Hold", "Waiter")
 
 ROW_COST: Final = 8
 """The cost of describing one lock, session, hold or wait, in the unit of `ReadSteps`."""
@@ -242,7 +241,7 @@ class OverviewBuilder:
             len(waits),
         )
 
-    def _select_readable(self, records: list[R]) -> ReadSteps[list[R]]:
+    def _select_readable[R: (Hold, Waiter)](self, records: list[R]) -> ReadSteps[list[R]]:
         readable = []
         for record in records:
             if filter_readable_keys(self._identity, record.keys):

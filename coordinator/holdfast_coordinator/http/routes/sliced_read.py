@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from holdfast.table.state import State
 
-T = TypeVar("T")
-
-ReadSteps = Generator[int, None, T]
+type ReadSteps[T] = Generator[int, None, T]
 """A read that yields the cost of its work, in keys examined. The lock table may change at every `yield`."""
 
 STEP_COST: Final = 2_000
 """The number of keys that a read examines before it lets the event loop run, which takes two to three milliseconds."""
 
 
-class SlicedRead(Generic[T]):
+class SlicedRead[T]:
     """A scan for `scan_in_slices` that runs a generator, and restarts it if a snapshot replaces the state."""
 
     result: T

@@ -108,7 +108,7 @@ def normalize_peer_address(peername: Any) -> str:
     """Return the IPv4 address or IPv6 network under which a socket's peer counts towards connection limits."""
     try:
         address = ipaddress.ip_address(str(peername[0]).partition("%")[0])
-    except (ValueError, TypeError, IndexError):
+    except ValueError, TypeError, IndexError:
         return ""
     if isinstance(address, ipaddress.IPv6Address):
         if address.ipv4_mapped is not None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.table.once import doubt_summary
 from holdfast.table.once.doubt_summary import DoubtScan
@@ -27,14 +27,12 @@ REFRESH_SECONDS_PER_KEY: Final = 1e-5
 AGE_SECONDS_MAX: Final = 20.0
 """The maximum age of a cached summary that is served during a new scan. Waiting for the scan would skew `doctor`'s clock check."""
 
-Summary_co = TypeVar("Summary_co", covariant=True)
+
+class _Scan[Summary](Protocol):
+    def step(self) -> Summary | None: ...
 
 
-class _Scan(Protocol[Summary_co]):
-    def step(self) -> Summary_co | None: ...
-
-
-class SummaryMonitor(ABC, Generic[Summary_co]):
+class SummaryMonitor[Summary](ABC):
     """The base class of monitors that scan a node's lock table and cache a summary of it. `now` returns monotonic seconds."""
 
     def __init__(
@@ -43,16 +41,16 @@ class SummaryMonitor(ABC, Generic[Summary_co]):
         self._node = node
         self._time_slices = time_slices
         self._now = now
-        self._last: tuple[float, Summary_co] | None = None
-        self._task: asyncio.Task[Summary_co] | None = None
+        self._last: tuple[float, Summary] | None = None
+        self._task: asyncio.Task[Summary] | None = None
 
     def _count_records(self, state: State) -> int:
         return len(state.closures) + len(state.recoveries)
 
     @abstractmethod
-    def _create_scan(self, state: State) -> _Scan[Summary_co]: ...
+    def _create_scan(self, state: State) -> _Scan[Summary]: ...
 
-    async def read_summary(self) -> Summary_co:
+    async def read_summary(self) -> Summary:
         """Return the summary, which for a large table may be `AGE_SECONDS_MAX` old."""
         state = (await self._node.table_for_diagnostics()).state
         count = self._count_records(state)
@@ -68,12 +66,12 @@ class SummaryMonitor(ABC, Generic[Summary_co]):
                 return summary
         return await asyncio.shield(self._start_scan())  # other requests share the scan
 
-    def _start_scan(self) -> asyncio.Task[Summary_co]:
+    def _start_scan(self) -> asyncio.Task[Summary]:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._scan_in_slices(), name=type(self).__name__)
         return self._task
 
-    async def _scan_in_slices(self) -> Summary_co:
+    async def _scan_in_slices(self) -> Summary:
         scan, summary = None, None
         while summary is None:
             await self._time_slices.wait_for_slice()

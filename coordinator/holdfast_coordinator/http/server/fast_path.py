@@ -438,6 +438,6 @@ def _cap_retry_delay(after_ms: int, data: bytes, *, is_msgpack: bool) -> int:
     """
     try:
         wait_ms = (_decode_wait_msgpack if is_msgpack else _decode_wait_json)(data).wait_ms
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return after_ms
     return wait_ms if wait_ms is not None and 0 < wait_ms < after_ms else after_ms

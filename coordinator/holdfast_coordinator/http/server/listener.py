@@ -156,7 +156,7 @@ class ConnectionListener:
         for _ in range(ACCEPT_BATCH_MAX):
             try:
                 raw, address = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionError):
+            except BlockingIOError, InterruptedError, ConnectionError:
                 return  # the queue is empty, or the client has disconnected
             except OSError as error:
                 log.warning("cannot_accept", reason=error.strerror or str(error))

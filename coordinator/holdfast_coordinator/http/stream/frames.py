@@ -115,11 +115,11 @@ def _decode_or_reject_entry(raw: msgspec.Raw) -> AnyRequestEntry | InvalidEntry:
     filled = [defaults.get(at) if each is None else each for at, each in enumerate(items)]
     if filled != items:
         try:
-            entry = msgspec.convert(filled, AnyRequestEntry)
+            completed: AnyRequestEntry = msgspec.convert(filled, AnyRequestEntry)
         except msgspec.ValidationError as error:
             message = str(error)
         else:
-            return entry
+            return completed
     try:
         raise_validation_problem(_replace_index_with_field_name(kind, message))
     except Problem as problem:

@@ -172,7 +172,7 @@ def decode_configuration(index: int, data: bytes) -> Configuration:
         version, epoch, fields = msgpack.unpackb(
             data, strict_map_key=True, max_map_len=0, max_ext_len=0
         )
-    except (ValueError, TypeError, msgpack.UnpackException, RecursionError):
+    except ValueError, TypeError, msgpack.UnpackException, RecursionError:
         raise ConfigurationDecodeError(
             "the member list is not a valid msgpack array of three fields"
         ) from None

@@ -139,5 +139,5 @@ def _parse_slot(slot: bytes) -> tuple[int, dict[str, Evidence]] | None:
         length, checksum = _SLOT_HEADER.unpack_from(slot)
         body = slot[_SLOT_HEADER.size : _SLOT_HEADER.size + length]
         return _decode_slot(body) if crc32c(body) == checksum else None
-    except (struct.error, msgspec.DecodeError):
+    except struct.error, msgspec.DecodeError:
         return None

@@ -546,7 +546,7 @@ def is_bootstrapped(path: Path) -> bool:
         return not json.loads(line)["founding"]
     except FileNotFoundError:
         return (path / "identity.json").exists()
-    except (ValueError, KeyError, OSError):
+    except ValueError, KeyError, OSError:
         return True  # the node itself says what is wrong with it
 
 

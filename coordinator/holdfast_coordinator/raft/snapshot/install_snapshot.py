@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 def begin_restore(
     host: Host, info: SnapshotInfo, payload: bytes, directory: Path
-) -> tuple[Configuration | None, Generator[None, None, None]]:
+) -> tuple[Configuration | None, Generator[None]]:
     """Return a snapshot's membership, and the steps that load it into the state machine.
 
     `directory` is where its attachments are, if it has any. A step raises `EngineFailure` if the snapshot is unreadable.
@@ -64,7 +64,7 @@ def announce_attachments(host: Host, store: SnapshotStore) -> None:
 
 def _restore_in_steps(
     host: Host, info: SnapshotInfo, state: bytes, directory: Path | None
-) -> Generator[None, None, None]:
+) -> Generator[None]:
     try:
         if directory is None:
             yield from host.load_snapshot(info.index, info.term, state)
@@ -89,7 +89,7 @@ class PendingInstallation:
     payload: bytes
     members: Configuration | None
     """The cluster membership stored in the snapshot, if any."""
-    steps: Generator[None, None, None]
+    steps: Generator[None]
     peer: str
     term: int
     stamp: int

@@ -48,7 +48,7 @@ class ReceivedParts:
         self._verified: set[AttachedFile] = set()
         self._wrong: set[AttachedFile] = set()
         self._unchecked: deque[AttachedFile] = deque()
-        self._check: Generator[None, None, None] | None = None
+        self._check: Generator[None] | None = None
 
     @property
     def is_checking(self) -> bool:
@@ -128,7 +128,7 @@ class ReceivedParts:
             self._check = None
             self._unchecked.popleft()
 
-    def _check_in_steps(self, file: AttachedFile) -> Generator[None, None, None]:
+    def _check_in_steps(self, file: AttachedFile) -> Generator[None]:
         path, digest = self._path(file), hashlib.sha256()
         try:
             opened = disk.OsDirectory(path.parent).open(path.name)

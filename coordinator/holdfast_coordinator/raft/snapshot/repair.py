@@ -182,7 +182,7 @@ class StoreRepair:
             return journal[0][1] == 1 and self.is_waiting
         return message_filter.has_entry(journal, info.index, info.term)
 
-    def resume(self, snapshot: tuple[SnapshotHeader, bytes] | None) -> Generator[None, None, None]:
+    def resume(self, snapshot: tuple[SnapshotHeader, bytes] | None) -> Generator[None]:
         """Rebuild the state machine from the verified local `snapshot`, if any, and the journal. Then end the repair.
 
         The caller must stop iterating this generator if a peer's snapshot ends the repair first.

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.core.messages import (
     SNAPSHOT_CHUNK_BYTES,
@@ -43,7 +43,6 @@ from holdfast_coordinator.raft.storage import disk, journal_files
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 log = logging.getLogger("holdfast_coordinator.raft.transfer")
 
@@ -164,7 +163,7 @@ class SnapshotSender:
         while transfer.sent < end:
             try:
                 data = transfer.reader.read(transfer.sent, SNAPSHOT_CHUNK_BYTES)
-            except (OSError, SnapshotError):
+            except OSError, SnapshotError:
                 data = b""  # the verification names the file and the error
             if not data:
                 self.on_refusal(peer, info.index, transfer.offered_at, "a file cannot be read")
@@ -337,7 +336,7 @@ class SnapshotReceiver:
             self._writer = None
 
     @staticmethod
-    def _wrap_disk_errors(step: Callable[[], T]) -> T:
+    def _wrap_disk_errors[T](step: Callable[[], T]) -> T:
         try:
             return step()
         except OSError as error:

@@ -313,6 +313,6 @@ def _is_intact(store: snapshots.SnapshotStore, index: int) -> bool:
     """Return whether a snapshot can be loaded, so that recovery needs no older one."""
     try:
         store.load(index)
-    except (SnapshotFileError, SnapshotError):
+    except SnapshotFileError, SnapshotError:
         return False
     return True

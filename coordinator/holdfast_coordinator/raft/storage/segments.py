@@ -30,7 +30,7 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import msgspec
 from crc32c import crc32c
@@ -38,7 +38,7 @@ from crc32c import crc32c
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-Entry: TypeAlias = "tuple[bytes, int, int]"
+type Entry = tuple[bytes, int, int]
 """A log entry as pysyncobj represents it: `(command, index, term)`."""
 
 FORMAT_VERSION = 1

@@ -108,7 +108,7 @@ def _replace_lost_vote(files: _InMemoryDirectoryCopy, directory_id: bytes) -> bo
     """Put a dummy vote file into `files` if the real one is unusable, so that the journal can be read. Return True if replaced."""
     try:
         VoteFile.open(files, directory_id)
-    except (JournalError, OSError):
+    except JournalError, OSError:
         newest = max(map(parse_segment_number, files.list_files()))
         VoteFile.create(files, directory_id)
         VoteFile.open(files, directory_id).write(sys.maxsize, None, segment=newest, group=0)

@@ -151,7 +151,7 @@ def _unpack_body(body: bytes) -> list[Any] | None:
     """
     try:
         fields = msgpack.unpackb(body, raw=False, strict_map_key=True, max_map_len=0, max_ext_len=0)
-    except (ValueError, msgpack.UnpackException, UnicodeDecodeError, RecursionError):
+    except ValueError, msgpack.UnpackException, UnicodeDecodeError, RecursionError:
         return None
     if type(fields) is not list or not fields or type(fields[0]) is not int:
         return None

@@ -6,7 +6,7 @@ the first releases, and is refused. A later version may append fields to either 
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -24,9 +24,6 @@ INTRODUCTION_SEQUENCE: Final = VERDICT_SEQUENCE - 1
 """The sequence number reserved for the run introduction, which precedes the verdict."""
 PROGRESS_PREFIX: Final = b"\xc1"
 """The first byte of a progress report. Every other frame body is msgpack, which never uses this byte."""
-
-
-_Body = TypeVar("_Body")
 
 
 class _ProgressReport(msgspec.Struct, array_like=True):
@@ -58,8 +55,8 @@ def decode_progress(body: bytes) -> int:
     return _decode(body[len(PROGRESS_PREFIX) :], _ProgressReport).stored_commit_index
 
 
-def _decode(body: bytes, kind: type[_Body]) -> _Body:
+def _decode[Body](body: bytes, kind: type[Body]) -> Body:
     try:
         return msgspec.msgpack.decode(body, type=kind)
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         raise ConnectionRejected("malformed frame") from None

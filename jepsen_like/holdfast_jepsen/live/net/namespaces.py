@@ -14,7 +14,6 @@ Needs root, `ip` and `tc`.
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import shutil
@@ -33,7 +32,6 @@ PREFIX: Final = "holdfast-jepsen-"
 """The prefix of namespace names, which the run's process id follows."""
 NETWORK: Final = "10.199.0."
 HTTP_PORT, RAFT_PORT, PROBE_PORT = 7601, 7701, 7801
-CLONE_NEWNET: Final = 0x40000000
 UNUSED_MAC_ADDRESS: Final = "02:00:00:00:ff:ff"
 PROBE_TIMEOUT_SECONDS: Final = 0.3
 """The time after which a probe counts as dropped."""
@@ -246,9 +244,7 @@ def _remove(namespace: str) -> None:
 
 
 def _set_namespace(descriptor: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)  # os.setns comes with Python 3.12
-    if libc.setns(descriptor, CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "setns")
+    os.setns(descriptor, os.CLONE_NEWNET)
 
 
 def _drain(probe: socket.socket) -> list[bytes]:

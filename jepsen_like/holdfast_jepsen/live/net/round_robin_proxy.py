@@ -41,7 +41,7 @@ async def round_robin_proxy(upstreams: Sequence[str]) -> AsyncIterator[str]:
                     return web.Response(status=got.status, body=await got.read(), headers=kept)
             except aiohttp.ClientConnectorError:
                 continue
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 break
         return web.Response(status=502, text="Bad Gateway")
 

@@ -28,7 +28,7 @@ import contextlib
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count, starmap
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import HoldfastError, LimitReached
 from holdfast.results.records import Restarted
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server
 
-T = TypeVar("T")
 
 PROGRESS_WITHIN: Final = 5 * SECOND
 NEXT_FAULT_WITHIN: Final = 3 * SECOND
@@ -186,7 +185,7 @@ class ProgressChecker:
                 if await self._wait_for(ANSWER, partial(library.release_lock, key)):
                     self._due.append(_DueEvent("ended", self._number, self._world.now))
 
-    async def _wait_for(self, what: str, call: Callable[[], Awaitable[T | None]]) -> T | None:
+    async def _wait_for[T](self, what: str, call: Callable[[], Awaitable[T | None]]) -> T | None:
         """Repeat `call` until it has a result. Return None if a limit of the lock table refuses it, which is a definite answer."""
         self._awaited = what, self._world.now
         result = None

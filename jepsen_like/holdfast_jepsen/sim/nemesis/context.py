@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server
 
-    Actions = dict[str, Callable[[Fault, Rng], bool | Generator[Any, Any, None] | None]]
+    Actions = dict[str, Callable[[Fault, Rng], bool | Generator[Any, Any] | None]]
     """The function that injects each kind of fault.
 
     It returns whether the fault had an effect, or None if it counts that later, or a script to queue (`sim.nemesis.scripts`).

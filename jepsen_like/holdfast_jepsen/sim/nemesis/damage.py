@@ -249,6 +249,6 @@ def _has_intact_files(server: Server) -> bool:
         for path in root.iterdir():
             if snapshots.parse_snapshot_index(path.name):
                 snapshots.read_verified_snapshot(path)
-    except (SnapshotFileError, OSError):
+    except SnapshotFileError, OSError:
         return False
     return True

@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast_coordinator.raft.snapshot import members_file, snapshots
 from holdfast_jepsen.doubles.memory_disk import Unlink
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.nemesis.damage import DamageFaults
     from holdfast_jepsen.sim.node.server import Server
 
-T = TypeVar("T")
 
 DISASTERS: Final = "disasters"
 RECOVERY_TIMEOUT: Final = 30 * SECOND
@@ -62,7 +61,7 @@ class Disasters:
         """The callbacks that undo the temporary faults."""
         self.actions: Actions = {DISASTERS: lambda _, rng: self._run_series(rng)}
 
-    def _deal(self, deck: str, *cards: T) -> T:
+    def _deal[T](self, deck: str, *cards: T) -> T:
         """Draw one of `cards` without replacement for the choice named `deck`. Start again when all cards have been drawn."""
         if not self._decks.get(deck):
             self._decks[deck] = self._rng.sample(cards, len(cards))

@@ -39,7 +39,7 @@ class Step:
     failure: str = ""
 
 
-Script = Generator[Step | Callable[[], Any] | int, Any, None]
+Script = Generator[Step | Callable[[], Any] | int, Any]
 """Yields a step, a bare condition or a duration to wait for, and is resumed with the condition's first true value."""
 
 

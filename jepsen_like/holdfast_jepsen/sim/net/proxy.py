@@ -105,7 +105,7 @@ class Proxy:
         try:
             async with asyncio.timeout(seconds):
                 return await self._tcp.connect(self.process, node)
-        except (TimeoutError, ConnectionRefusedError):
+        except TimeoutError, ConnectionRefusedError:
             return None
 
     def _check_nodes(self) -> None:

@@ -168,14 +168,14 @@ class ObservedHost:
 
     def load_snapshot(
         self, index: int, term: int, payload: bytes, attachments: Path | None = None
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Load a snapshot into the node, yielding between steps, and expect the next applied entry to come after `index`."""
         yield from self._node.load_snapshot(index, term, payload, attachments)
         self._current_index, self._revision = index, self._node.machine.event_log.last_revision
 
     def rebuild(
         self, payload: bytes | None, attachments: Path | None, entries: Sequence[bytes]
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Rebuild the node's state from its own files. The following entries are compared with the other nodes as usual."""
         yield from self._node.rebuild(payload, attachments, entries)
         self._has_switched = attachments is not None

@@ -12,7 +12,7 @@ import contextlib
 import math
 from collections import Counter
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
@@ -68,7 +68,7 @@ TROUBLED_LIFETIMES: Final = 2
 FAILED_BEFORE_COMMIT: Final = "bookings that failed before their commit"
 FAILED_AFTER_COMMIT: Final = "bookings that failed after their commit"
 
-Caller: TypeAlias = Literal["message", "webhook", "reconcile", "reconcile with rerun"]
+type Caller = Literal["message", "webhook", "reconcile", "reconcile with rerun"]
 
 
 @dataclass(frozen=True, slots=True)

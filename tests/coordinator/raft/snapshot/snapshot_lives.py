@@ -60,7 +60,7 @@ class ListHost:
         self.state.append([index, term, payload.decode()])
         return ()
 
-    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None]:
         state = json.loads(payload)
         for _ in range(RESTORE_STEPS):
             yield

@@ -148,7 +148,7 @@ class Against(RuleBasedStateMachine):
             self.start_write()
         try:
             self.journal.finish_write(waits=True)
-        except (JournalError, KeyboardInterrupt):
+        except JournalError, KeyboardInterrupt:
             assert self.journal.is_failed_or_closed
         else:
             self.safe_log, self.safe_vote, self.safe_next = self.written

@@ -343,7 +343,7 @@ def is_exactly(value: Any, hint: Any) -> bool:
         return type(value) is hint
     if inner[-1] is Ellipsis:
         return type(value) is tuple and all(is_exactly(each, inner[0]) for each in value)
-    return type(value) is tuple and all(map(is_exactly, value, inner))
+    return type(value) is tuple and all(map(is_exactly, value, inner, strict=False))
 
 
 OF_ZEROS_AND_ONES: list[Message] = [

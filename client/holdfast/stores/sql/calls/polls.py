@@ -48,7 +48,7 @@ _LEASE_LEFT_MS: Final = (
 _OWN_END_MS: Final = func.min(case((_IS_OWN, queue.c.deadline_ms)))
 _FIRST_END_MS: Final = func.min(case((queue.c.number < _NUMBER, WAIT_ENDS_MS)))
 _HAS_RECORD: Final = select_by_index(select(1), records.c.key, queue.c.key).scalar_subquery()
-_READ_STATE: Final[Select[Any]] = (
+_READ_STATE: Final[Select[*tuple[Any, ...]]] = (
     select(
         func.count().label("place"),
         (_OWN_END_MS - now_ms()).label("wait_left_ms"),

@@ -15,7 +15,7 @@ Two rules follow for the code of a transaction:
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import event
 
@@ -29,10 +29,8 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.connections.prebuilt import Pipeline
 
-Rows: TypeAlias = "Iterable[Row[Any]]"
-BatchRunner: TypeAlias = (
-    "Callable[[Connection, Sequence[Executable], Mapping[str, Any]], Row[Any] | None]"
-)
+type Rows = Iterable[Row[Any]]
+type BatchRunner = Callable[[Connection, Sequence[Executable], Mapping[str, Any]], Row[Any] | None]
 """A function that sends statements with their commit, and returns the last one's row. Without a row, they have decided nothing."""
 
 _PIPELINE: Final = "holdfast_pipeline"

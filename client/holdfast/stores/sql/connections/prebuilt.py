@@ -127,7 +127,7 @@ def _compile(
     return Compiled(
         text,
         tuple(
-            (*value, None) if type(value) is tuple else (name, None, value)
+            (value[0], value[1], None) if type(value) is tuple else (name, None, value)
             for name, value in values
         ),
     )

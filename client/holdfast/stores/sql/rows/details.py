@@ -10,7 +10,7 @@ granted a key without writing them. So does a worker of 0.8.0 that has started b
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from sqlalchemy import Row
 
     from holdfast.protocol.views import HolderView
-
-T = TypeVar("T")
 
 
 class HoldDetails(msgspec.Struct, array_like=True, frozen=True):
@@ -79,7 +77,7 @@ def describe_holder(row: Row[Any], deadline_ms: int, now_ms: int) -> HolderView:
     return build_holder_view(*holder, context=details.context, held_ms=now_ms - details.granted_ms)
 
 
-def _decode(decoder: msgspec.json.Decoder[T], text: str | None) -> T | None:
+def _decode[T](decoder: msgspec.json.Decoder[T], text: str | None) -> T | None:
     if text is None:
         return None
     try:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from sqlalchemy import Connection, event
 from sqlalchemy.engine import make_url
@@ -58,9 +58,6 @@ if TYPE_CHECKING:
     from holdfast.stores.store_address import StoreAddress
 
 
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
-
 CHECK_WAIT_SECONDS: Final = 1.0
 """How long a thread waits for another thread's check of the tables, before it runs its own."""
 TRANSACTION_TRIES_MAX: Final = 3
@@ -81,7 +78,7 @@ class _Prepared:
     is_for_writes: bool = True
 
 
-_Preparation: TypeAlias = "tuple[_Prepared, Callable[[], object]]"
+type _Preparation = tuple[_Prepared, Callable[[], object]]
 """The result of checking a store's tables, and the callback to run after that transaction has committed."""
 
 
@@ -92,7 +89,6 @@ class DiskFull(Refusal):
 class _Connection(Connection):
     """A connection that looks up its `info` only once. It is never used again after it has lost its driver connection."""
 
-    # Python 3.11's `cached_property` takes a lock, which a forked child could inherit while it is held.
     @memoized_property
     def info(self) -> dict[Any, Any]:
         return self.connection.info
@@ -135,7 +131,7 @@ class Database:
 
     # -- on a thread of the application
 
-    def run_on_calling_thread(
+    def run_on_calling_thread[*Arguments, T](
         self,
         work: Callable[[Connection, pipeline.BatchRunner, *Arguments], T],
         *args: *Arguments,
@@ -169,7 +165,7 @@ class Database:
         self._losses.note_outcome(outcome)
         return outcome
 
-    def _run_borrowed(
+    def _run_borrowed[*Arguments, T](
         self,
         loan: Loan,
         prepared: _Prepared,
@@ -187,7 +183,7 @@ class Database:
 
     # -- on a thread of the store
 
-    def transact(
+    def transact[*Arguments, T](
         self,
         work: Callable[[Connection, *Arguments], T],
         *args: *Arguments,
@@ -211,7 +207,7 @@ class Database:
                         read_only=read_only,
                         keeps=keeps_connection,
                     )
-                except (_TablesNotChecked, LossSuspected):
+                except _TablesNotChecked, LossSuspected:
                     self._viewed = None
                     if prepared.is_for_writes:
                         self._prepare_once(prepared)
@@ -341,7 +337,7 @@ class Database:
         )
         return found, report
 
-    def _run_transaction_once(
+    def _run_transaction_once[T](
         self,
         work: Callable[[Connection], T],
         prepared: _Prepared | None,
@@ -362,7 +358,7 @@ class Database:
             f"the server lacked a prepared statement {TRANSACTION_TRIES_MAX} times; retry"
         )
 
-    def _try_transaction(
+    def _try_transaction[T](
         self,
         work: Callable[[Connection], T],
         prepared: _Prepared | None,
@@ -427,7 +423,7 @@ class Database:
                 is_lasting=reason is not None or driver_errors.is_configuration_error(error),
             ) from error
 
-    def _run_work(
+    def _run_work[T](
         self, work: Callable[[Connection], T], connection: Connection, prepared: _Prepared | None
     ) -> tuple[T, DBAPIError | None]:
         """Begin a transaction and run `work`. Return its result, and the error of the COMMIT if that was pipelined and failed."""

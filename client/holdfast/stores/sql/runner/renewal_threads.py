@@ -13,7 +13,7 @@ Work that still gets responses is left to finish, because it may be a check of t
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from holdfast.runtime.threads import DaemonThreadPool
 
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.runner.budget import ConnectionBudget
 
-T = TypeVar("T")
 
 ABANDONED_SECONDS: Final = 1.0
 """The deadline of a round trip whose caller has stopped waiting, counted from the start of the round trip."""
@@ -48,7 +47,7 @@ class _LimitedRenewalThreads(DaemonThreadPool):
         super().__init__("renew", count, at_end, is_on_demand=True)
         self._enforcer = enforcer
 
-    def submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def submit[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         running_on: int | None = None
 
         def run() -> T:

@@ -15,7 +15,7 @@ call follows these rules:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
@@ -24,7 +24,6 @@ from sqlalchemy.sql.functions import FunctionElement
 if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, Select
 
-Query = TypeVar("Query", bound="Select[Any]")
 _ONE: Final = sa.literal_column("1", sa.Integer)
 
 
@@ -91,12 +90,16 @@ def look_up(column: ColumnElement[Any], values: Any) -> ColumnElement[bool]:
     return _Lookup(plain.left, plain.right, plain.operator, type_=plain.type)
 
 
-def select_by_index(query: Query, column: ColumnElement[Any], values: Any) -> Query:
+def select_by_index[Query: Select[Any]](
+    query: Query, column: ColumnElement[Any], values: Any
+) -> Query:
     """Limit `query` to the rows that `look_up` finds, by the index that begins with `column`. Others would need a sort."""
     return query.where(look_up(column, values)).order_by(column)
 
 
-def select_newest(query: Query, column: ColumnElement[Any], value: Any) -> Query:
+def select_newest[Query: Select[Any]](
+    query: Query, column: ColumnElement[Any], value: Any
+) -> Query:
     """Limit `query` to the row with `value` in the unique `column`.
 
     The search runs backwards and stops at that row, so it usually passes none of the versions that a long transaction keeps.

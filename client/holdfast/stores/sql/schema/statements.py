@@ -140,7 +140,7 @@ WAIT_ENDS_MS: Final = case(
 )
 """The time at which a row of `LIVE_WAITERS` stops waiting."""
 _OWN_NUMBER: Final = select(requests.c.number).where(IS_THE_REQUEST).scalar_subquery()
-COUNT_WAITERS_AHEAD: Final[Select[Any]] = (
+COUNT_WAITERS_AHEAD: Final[Select[*tuple[Any, ...]]] = (
     select(
         queue.c.key,
         func.count().label("waiters"),
