@@ -8,7 +8,7 @@ the systemd units and install.sh, whose parts are in `files/installer/`. For a r
 
 Mistakes to avoid:
 * Assuming that install.sh meets only its own release. The machine and the bundle's wheel may each have another. So the Python
-  programs in `files/installer/` may use only what `OLDEST_RELEASE` of releases.sh has.
+  programs in `files/installer/` may use only what `OLDEST_RELEASE` of releases.sh has, and its oldest Python, 3.11.
 * Moving `/opt/holdfast/bin`, or changing the module path or arguments of `machine_restore`, or the names that those programs
   use. The scripts in operators' older bundles use them with a newer release.
 """

@@ -5,8 +5,10 @@ The script's functions run here without systemd. `make machines` runs the whole 
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import os
+import shutil
 import subprocess
 import sys
 import zipfile
@@ -194,7 +196,7 @@ def test_release_is_kept_only_while_its_record_names_the_bundles_build(tmp_path)
     metadata = "lib/python3/site-packages/holdfast_locks-0.8.0.dist-info"
     python = tmp_path / "python"
     python.write_text(
-        f'#!/bin/sh\nif [ "$3" = venv ]; then mkdir -p "$4/bin" "$4/{metadata}"; cp "$0" "$4/bin"; '
+        f'#!/bin/sh\n[ "$2" != -c ] || echo 3.11\nif [ "$3" = venv ]; then mkdir -p "$4/bin" "$4/{metadata}"; cp "$0" "$4/bin"; '
         f'cp {wheel.name} "$4/{metadata}/RECORD"; fi'
     )
     python.chmod(0o755)
@@ -218,6 +220,128 @@ def test_release_is_kept_only_while_its_record_names_the_bundles_build(tmp_path)
     (prefix / "current/build.sha256").unlink()
     assert install("fixed", "inherited") == "keep"
     assert install("fixed").endswith("replace")
+
+
+FAKE_PYTHON = """#!/bin/sh
+case $* in
+  *version_info*) echo {version} ;;
+  *ensurepip*) {has_venv} ;;
+  *'-m venv'*) mkdir "$4/bin"; ln -s "$0" "$4/bin/python" ;;
+esac
+"""
+
+
+class Machine:
+    """A machine whose only interpreters are those that the test adds. They make environments, but install nothing."""
+
+    def __init__(self, folder):
+        self._folder = folder
+        self.prefix = folder / "opt"
+        (folder / "bin").mkdir()
+        programs = "cat chmod cut install ln mkdir mktemp mv readlink realpath sed sha256sum sort"
+        for name in programs.split():
+            (folder / "bin" / name).symlink_to(shutil.which(name))
+
+    def add_python(self, name, version, *, has_venv=True):
+        path = self._folder / "bin" / name
+        path.write_text(FAKE_PYTHON.format(version=version, has_venv=str(has_venv).lower()))
+        path.chmod(0o755)
+
+    def install(self, version, **variables):
+        """Install a bundle of `version`, and return the refusal, or else the name of the release's interpreter."""
+        wheel = write_wheel(self._folder, version)
+        script = """
+            cd "$bundle"; PATH=$bundle/bin; fail() { echo "$1"; exit; }
+            run_as_service() { :; }; check_release() { :; }; sync() { :; }
+            prepare_release; switch_release; realpath --relative-to bin "$prefix/bin/python"
+        """
+        output = call(
+            script, bundle=self._folder, prefix=self.prefix, wheel_origin="given", **variables
+        )
+        wheel.unlink()
+        return output.splitlines()[-1]
+
+
+@pytest.fixture
+def machine(tmp_path):
+    return Machine(tmp_path)
+
+
+def test_upgrade_waits_for_a_suitable_python_and_going_back_returns_to_the_old_one(machine):
+    machine.add_python("python3", "3.11")
+    assert machine.install("0.8.0") == "python3"
+    before = set(machine.prefix.rglob("*"))
+    assert "python3.14 was not found; python3 is Python 3.11" in machine.install("0.9.0")
+    assert set(machine.prefix.rglob("*")) == before
+
+    machine.add_python("python3.14", "3.14")
+    assert machine.install("0.9.0") == "python3.14"
+    assert machine.install("0.8.0", downgrade="yes") == "python3"
+
+
+def test_going_back_keeps_the_new_python_if_the_old_one_is_gone(machine, tmp_path):
+    machine.add_python("old", "3.11")
+    machine.add_python("python3.14", "3.14")
+    assert machine.install("0.8.0", PYTHON="old") == "old"
+    assert machine.install("0.9.0") == "python3.14"
+    (tmp_path / "bin/old").unlink()
+    assert machine.install("0.8.0", downgrade="yes") == "python3.14"
+
+
+@pytest.mark.parametrize(
+    ("pythons", "chosen"),
+    [({"python3": "3.15", "python3.14": "3.14"}, "python3.14"), ({"python3": "3.14"}, "python3")],
+)
+def test_first_installation_finds_the_servers_python(machine, pythons, chosen):
+    for name, version in pythons.items():
+        machine.add_python(name, version)
+    assert machine.install("0.9.0") == chosen
+
+
+def test_named_python_is_preferred_and_later_releases_keep_it(machine):
+    machine.add_python("python3.14", "3.14")
+    machine.add_python("our python", "3.14")
+    assert machine.install("0.9.0", PYTHON="our python") == "our python"
+    assert machine.install("0.9.1") == "our python"
+
+
+@pytest.mark.parametrize(
+    ("release", "version", "has_venv", "needed", "cause"),
+    [
+        ("0.9.0", "3.11", True, "3.14", "python3 is Python 3.11"),
+        ("0.9.0rc1", "3.13", True, "3.14", "python3 is Python 3.13"),
+        ("0.9.0", "3.15", True, "3.14", "python3 is Python 3.15"),
+        ("0.9.0", "3.14", False, "3.14", "the package python3.14-venv"),
+        ("0.8.0", "3.15", True, "3.11, 3.12, 3.13 or 3.14", "python3 is Python 3.15"),
+    ],
+)
+def test_machine_without_a_suitable_python_is_refused_with_cause_and_remedy(
+    machine, release, version, has_venv, needed, cause
+):
+    machine.add_python("python3", version, has_venv=has_venv)
+    refusal = machine.install(release)
+    assert f"needs Python {needed}, so nothing was changed" in refusal
+    assert f"{cause}. Install Python 3.14" in refusal
+    assert not machine.prefix.exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [("python3", "is Python 3.11"), ("absent", "was not found"), ("/bin/false", "does not run")],
+)
+def test_unsuitable_named_python_is_refused_although_the_machine_has_another(machine, name, cause):
+    machine.add_python("python3", "3.11")
+    machine.add_python("python3.14", "3.14")
+    assert f"nothing was changed: {name} {cause}." in machine.install("0.9.0", PYTHON=name)
+    assert not machine.prefix.exists()
+
+
+@pytest.mark.parametrize("name", ["ask_cluster.py", "check_addresses.py", "check_release.py"])
+def test_installers_programs_suit_the_oldest_python_of_the_previous_release(name):
+    """Python 3.11 evaluates annotations at once, unless the module says otherwise."""
+    source = (INSTALLER / name).read_text()
+    ast.parse(source, feature_version=(3, 11))
+    assert "from __future__ import annotations" in source
 
 
 @pytest.mark.parametrize(

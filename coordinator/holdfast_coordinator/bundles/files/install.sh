@@ -11,6 +11,8 @@
 #   --downgrade     install the bundle's release even if the machine has a newer one
 #   --allow-outage  restart the node for another release even if the other nodes keep no quorum without it
 #
+# A new release gets the Python of the installed one if that is suitable, or else python3.14. PYTHON=... chooses another.
+#
 # A file that was edited on this machine stays, unless the bundle has changed it too: then nothing is installed. Another
 # cluster secret is never replaced, and the incarnation is never lowered.
 set -eu

@@ -11,6 +11,8 @@
 # moves its entries into releases/.
 
 OLDEST_RELEASE=0.8.0   # the oldest that this script installs or keeps; it replaces any release
+SERVER_PYTHON=3.14     # the only one for current releases, because rocksdict has no build for 3.15
+PYTHON_EXAMPLE="sudo PYTHON=/opt/python$SERVER_PYTHON/bin/python$SERVER_PYTHON sh install.sh"
 ENVIRONMENT_ENTRIES='pyvenv.cfg include lib lib64 bin'
 BUILD_RECORD=build.sha256
 WHEEL_REMEDY="run 'holdfast init --renew --wheel FILE' with the wheel of that release, and install the new bundle"
@@ -80,17 +82,48 @@ explain_kept_release() {
   fi
 }
 
-# Prints the interpreter for a new release: that of PYTHON, else that of the installed release if it works, else python3.
+# Prints the versions of Python that the bundle's release runs on.
+list_supported_pythons() {
+  if is_older "$bundle_version" 0.9.0.dev0; then echo '3.11, 3.12, 3.13, 3.14'; else echo "$SERVER_PYTHON"; fi
+}
+
+# Prints why the bundle's release cannot be installed with the interpreter $1, or nothing if it can.
+describe_unsuitable() {
+  command -v "$1" > /dev/null || { echo "$1 was not found"; return; }
+  found=$("$1" -I -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2> /dev/null) || { echo "$1 does not run"; return; }
+  case ", $(list_supported_pythons)," in
+    *", $found,"*) "$1" -I -c 'import ensurepip' > /dev/null 2>&1 || echo "$1 lacks venv, which on Debian and Ubuntu is the package python$found-venv" ;;
+    *) echo "$1 is Python $found" ;;
+  esac
+}
+
+# Prints the interpreter behind the release in the folder $1, if the service can run it.
+find_interpreter_of() {
+  if [ -x "$1/bin/python" ] && run_as_service "$1/bin/python -I -c pass" 2> /dev/null; then realpath "$1/bin/python"; fi
+}
+
+# Sets $interpreter for a new release: to PYTHON, or else to the first suitable one of the machine.
 choose_interpreter() {
-  if [ -n "${PYTHON:-}" ]; then printf '%s\n' "$PYTHON"
-  elif [ -x "$python" ] && run_as_service "$python -I -c 'import ensurepip'" 2> /dev/null; then realpath "$python"
-  else echo python3
+  if [ -n "${PYTHON:-}" ]; then
+    set -- "$PYTHON"
+  else
+    set -- "$(find_interpreter_of "$prefix")" "python$SERVER_PYTHON" python3
+    # Going back also undoes a change of Python, because the wheels of an earlier bundle may fit only the earlier one.
+    [ "$change" != downgrade ] || set -- "$(find_interpreter_of "$prefix/previous")" "$@"
   fi
+  reasons=
+  for interpreter in "$@"; do
+    [ -n "$interpreter" ] || continue
+    reason=$(describe_unsuitable "$interpreter")
+    [ -n "$reason" ] || return 0
+    reasons="${reasons:+$reasons; }$reason"
+  done
+  fail "Holdfast $bundle_version needs Python $(list_supported_pythons | sed 's/\(.*\),/\1 or/'), so nothing was changed: $reasons. Install Python $SERVER_PYTHON with venv outside home directories (see docs/operations/deployment.md), and run this again. If it is not on root's PATH, name it, as in: $PYTHON_EXAMPLE"
 }
 
 check_interpreter() {
   run_as_service "$python -I -c pass" ||
-    fail "the service cannot run the Python $(realpath "$python"), so nothing was changed. The user holdfast must be able to read it, and the unit's sandbox hides home directories and /tmp. Choose another, as in: sudo PYTHON=/usr/bin/python3 sh install.sh"
+    fail "the service cannot run the Python $(realpath "$python"), so nothing was changed. The user holdfast must be able to read it, and the unit's sandbox hides home directories and /tmp. Choose another, as in: $PYTHON_EXAMPLE"
 }
 
 check_new_release() {
@@ -100,22 +133,22 @@ check_new_release() {
 
 # Installs the bundle's wheel into a new folder, and sets $new_release and $python.
 build_release() {
-  interpreter=$(choose_interpreter)
+  choose_interpreter
   install -d -m 755 "$prefix" "$prefix/releases"
   new_release=$(mktemp -d "$prefix/releases/$bundle_version-XXXXXX")
   chmod 755 "$new_release"
   python=$new_release/bin/python
-  echo "installing $wheel into $new_release"
+  echo "installing $wheel into $new_release, with $interpreter"
   "$interpreter" -I -m venv "$new_release" ||
-    fail "$interpreter made no virtual environment, so nothing was changed. It needs Python 3.11 or later with venv, which on Debian and Ubuntu is the package python3-venv. PYTHON=... chooses another interpreter"
+    fail "$interpreter made no virtual environment, so nothing was changed. PYTHON=... chooses another interpreter"
   check_interpreter
 
   set -- ./*.whl
   if [ $# = 1 ]; then needs="a package index"; set --
-  else needs="all wheels for this machine in $PWD"; set -- --no-index --find-links .
+  else needs="all wheels for this machine and $("$python" --version) in $PWD"; set -- --no-index --find-links .
   fi
   "$python" -I -m pip install --quiet --disable-pip-version-check --constraint constraints.txt "$@" "${wheel}[server]" ||
-    fail "Holdfast $bundle_version was not installed, and nothing was changed. It needs $needs, free disk space, and Python 3.11 or later (PYTHON=... chooses one)"
+    fail "Holdfast $bundle_version was not installed, and nothing was changed. It needs $needs, and free disk space. PYTHON=... chooses another interpreter"
   check_new_release
   describe_build "$new_release" > "$new_release/$BUILD_RECORD"
   sync --file-system "$new_release"
