@@ -63,6 +63,7 @@ class Manual:
 
         upgrading = pages / "upgrading.md"
         section = Section(upgrading, "Steps")
+        self.create_environment = section.find_block("-m venv")
         self.prepare_upgrade = section.find_block("holdfast init")
         self.upgrade = section.find_block("install.sh")
         self.doctor = section.find_block("holdfast doctor")
@@ -74,7 +75,8 @@ class Manual:
 
         section = Section(upgrading, "Without bundles")
         self.try_with_pip = section.find_block("config check")
-        self.upgrade_with_pip = section.find_block("systemctl stop")
+        self.upgrade_with_pip = section.find_block("curl")
+        self.go_back_with_pip = section.find_block("/opt/holdfast.new")
 
         self.replace_n3 = Section(pages / "members.md", "Steps").find_block("replace-node n3")
 
