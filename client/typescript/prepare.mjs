@@ -18,6 +18,6 @@ rmSync("dist", { recursive: true, force: true });
 run("node node_modules/typescript/bin/tsc");
 // A bundle in ES module format cannot call `require`. So there is a second build, which bundlers select by the export condition `module`.
 run(
-  "node node_modules/typescript/bin/tsc --module es2022 --moduleResolution bundler --declaration false --noCheck --outDir dist/esm",
+  "node node_modules/typescript/bin/tsc --module esnext --moduleResolution bundler --declaration false --noCheck --outDir dist/esm",
 );
 writeFileSync("dist/esm/package.json", '{ "type": "module" }\n');

@@ -25,7 +25,7 @@ PAGES = {
     "reference/typescript.md": ("once.ts",),
 }
 """The file under which each example of a page is saved."""
-TSC_OPTIONS = ("--strict", "--module", "node16", "--target", "es2022", "--skipLibCheck")
+TSC_OPTIONS = ("--strict", "--module", "nodenext", "--target", "es2025", "--skipLibCheck")
 
 
 @pytest.fixture(scope="session")
@@ -94,9 +94,10 @@ def build_project(package, run_program):
         examples = re.findall(r"^```ts\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
         for name, example in zip(names, examples, strict=True):
             (project / name).write_text(example)
-    tools = package / "node_modules"
     schema = ROOT / "coordinator" / "holdfast_coordinator" / "http" / "openapi.yaml"
-    run_program(project, tools / ".bin" / "openapi-typescript", schema, "--output", "api.d.mts")
+    run_program(project, "node_modules/.bin/openapi-typescript", schema, "--output", "api.d.mts")
+    # The project's own TypeScript is version 5, which only that generator needs. The package has the latest.
+    tools = package / "node_modules"
     types = ("--typeRoots", tools / "@types", "--types", "node")
     run_program(project, tools / ".bin" / "tsc", *TSC_OPTIONS, *types, *project.glob("*.*ts"))
     for name in ("payments.test.js", "vitest.config.js", "holdfast.setup.js"):
