@@ -140,7 +140,7 @@ export class Client {
         await lock.release({ failed: true });
         throw error;
       }
-      await lock.releaseOrThrow();
+      await lock[Symbol.asyncDispose]();
       return result;
     });
   }

@@ -42,7 +42,7 @@ export function computeDigest(
 function encode(value: unknown): string {
   if (value === null || value === undefined) return "None;";
   if (typeof value === "boolean") return value ? "True;" : "False;";
-  if (typeof value === "string" && /\p{Surrogate}/u.test(value))
+  if (typeof value === "string" && !value.isWellFormed())
     throw new TypeError("a string has half of a surrogate pair");
   if (typeof value === "string") return `s${[...value].length}:${value}`;
   if (typeof value === "bigint" || Number.isSafeInteger(value)) return `i${value};`;

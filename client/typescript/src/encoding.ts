@@ -77,7 +77,7 @@ function isPlainData(value: unknown): boolean {
   if (Array.isArray(value)) return value.every(isPlainData);
   if (isPlainObject(value))
     return listProperties(value)[0]?.[0] !== TAG && Object.entries(value).flat().every(isPlainData);
-  if (typeof value === "string") return !/\p{Surrogate}/u.test(value);
+  if (typeof value === "string") return value.isWellFormed();
   if (typeof value === "number") return Math.abs(value) <= Number.MAX_SAFE_INTEGER;
   return value === null || ["undefined", "boolean", "bigint"].includes(typeof value);
 }

@@ -157,5 +157,5 @@ function cleanText(text: string, secrets: string[]): string {
     .reduce((rest, each) => rest.replaceAll(each, "[redacted]"), text.slice(0, TEXT_BYTES_MAX))
     .replace(CREDENTIAL, "[redacted]")
     .slice(0, TEXT_LENGTH_MAX)
-    .replace(/\p{Surrogate}/gu, "\ufffd");
+    .toWellFormed();
 }

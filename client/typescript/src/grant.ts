@@ -1,15 +1,11 @@
 // A held lock, as its work sees it.
 
+/// <reference lib="esnext.disposable" preserve="true" />
+
 import { inspect } from "node:util";
 import type { Hold } from "./connection/hold.js";
 import { type LockLost, warn } from "./errors.js";
 import { checkNames } from "./options.js";
-
-declare global {
-  interface SymbolConstructor {
-    readonly asyncDispose: unique symbol;
-  }
-}
 
 /** A held lock. Its members may be destructured. */
 export class Grant {
@@ -86,12 +82,7 @@ export class Lock extends Grant {
   };
 
   /** Release the lock, and throw `LockLost` if it may have been lost before. */
-  [Symbol.asyncDispose](): Promise<void> {
-    return this.releaseOrThrow();
-  }
-
-  /** @internal `withLock` calls this by name, because a test runner's sandbox may lack the symbol, or define it later. */
-  async releaseOrThrow(): Promise<void> {
+  async [Symbol.asyncDispose](): Promise<void> {
     if (this.#isReleased) return;
     try {
       this.throwIfLost();

@@ -24,8 +24,7 @@ async function waitForAcquires(node, isEnough) {
 
 /** Start a client whose places are all taken by acquires that the node answers only after `resume`. */
 async function startCongested(t, script = {}) {
-  let resume;
-  const resumed = new Promise((resolve) => (resume = resolve));
+  const { promise: resumed, resolve: resume } = Promise.withResolvers();
   const acquire = (body) => resumed.then(() => grant(body));
   const node = await startNode(t, { "locks/acquire": acquire, ...script });
   const hf = connect(node.url, { ttlMs: script["sessions/renew"] ? 3_000 : 60_000 });

@@ -20,8 +20,8 @@ function start(t) {
 
 /** Return a promise with the method `open`, which resolves it. */
 function createGate() {
-  let open;
-  return Object.assign(new Promise((resolve) => (open = resolve)), { open });
+  const { promise, resolve: open } = Promise.withResolvers();
+  return Object.assign(promise, { open });
 }
 
 test("tryLock returns a lock or null, and a lock releases only itself", async (t) => {

@@ -116,8 +116,7 @@ export class Scheduler {
   async #waitUntil(findTime: () => number): Promise<void> {
     const { signal } = this.#stop;
     for (let at = findTime(); !signal.aborted && now() < at; at = findTime()) {
-      let wake!: () => void;
-      const woken = new Promise<void>((resolve) => (wake = resolve));
+      const { promise: woken, resolve: wake } = Promise.withResolvers<void>();
       const check = () => void ((signal.aborted || findTime() !== at) && wake());
       const timer = setTimeout(wake, Math.min(Math.ceil(at - now()), WINDOW_MS));
       this.#sleepers.add(check);
