@@ -44,21 +44,19 @@ REDIS_PY_WITH_TESTS: Final = ("6.4.0", "8.2.1")
 """The versions whose source distributions are fetched, because they have its tests."""
 
 OVER_IOREDIS: Final = (
-    "ioredis@5.11.1",
+    "ioredis@6.2.0",
     "redlock5@npm:redlock@5.0.0-beta.2",
     "redlock4@npm:redlock@4.2.0",
-    "redis-semaphore@5.8.0",
+    "redis-semaphore@6.0.0",
     "node-redisson@1.0.4",
     # What these require.
-    "@ioredis/commands@1.10.0",
+    "@ioredis/commands@2.4.0",
     "bluebird@3.7.2",
-    "cluster-key-slot@1.1.1",
     "debug@4.4.3",
     "denque@2.1.0",
     "ms@2.1.3",
     "node-abort-controller@3.1.1",
     "redis-errors@1.2.0",
-    "redis-parser@3.0.0",
     "standard-as-callback@2.1.0",
 )
 

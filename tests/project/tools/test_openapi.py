@@ -13,7 +13,7 @@ from kit.requirements import cannot_run
 
 ROOT = Path(__file__).parents[3]
 OPENAPI = ROOT / "coordinator/holdfast_coordinator/http/openapi.yaml"
-LINTER = "@redocly/cli@2.83.0"
+LINTER = "@redocly/cli@2.101.1"
 LINTER_SETTINGS = {
     "REDOCLY_TELEMETRY": "off",
     "REDOCLY_SUPPRESS_UPDATE_NOTICE": "true",
