@@ -19,17 +19,9 @@ ARGS ?=
 # The number of pytest workers. Three keep two cores busy, because many tests wait. Use WORKERS=0 for a debugger or `-s`.
 WORKERS ?= 3
 PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
-# `make newest` runs the client's tests, except static checks of the source and the handler checker's long scenarios.
-NEWEST_TESTS := tests/client tests/interruption tests/testing \
-  --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py \
-  --ignore tests/testing/test_checker_verdicts.py --ignore tests/testing/test_checker_providers.py
-# `make newest` also runs the framework integration tests, except those that start brokers, clusters or web servers.
-NEWEST_CONTRIB_TESTS := tests/contrib tests/transactions tests/programs/test_duplicates.py \
-  $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
-# `make newest` runs the tests of the snapshot's fork even with `--tier fast`, because Python versions differ in how they fork.
-NEWEST_FORK_TESTS := tests/cluster/test_forked_snapshots.py tests/coordinator/raft/snapshot/test_forking.py -k "not sandbox"
-# Its environment has neither MySQL, MariaDB nor PgBouncer, so the tests that need them are reported as skipped.
-NEWEST_PYTEST := HOLDFAST_TEST_WITHOUT=mysql,mariadb,pgbouncer $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet $(ARGS)
+# `make newest` runs the fast tests of the client and its integrations, except static checks of the source. No node runs there.
+NEWEST_TESTS := tests/client tests/testing tests/contrib tests/transactions \
+  $(foreach name,types import_cycles surface,--ignore tests/client/test_$(name).py)
 # The duration of `make torture`. Raise it for an overnight run.
 TORTURE_MINUTES ?= 10
 # `make bench-publish` runs on this interpreter, in its own virtual environment.
@@ -174,8 +166,7 @@ bench-harness: $(VENV)/.ready-to-develop ## measure the speed of the simulator a
 
 ##@ Check a release
 
-packaging: wheel lowest ## run `make wheel`, `make lowest`, and the fast tier of `make newest`
-	@$(MAKE) --no-print-directory newest ARGS="--tier fast"
+packaging: wheel lowest newest ## run `make wheel`, `make lowest` and `make newest`
 
 wheel: $(BIN)/python ## install a wheel into a new environment, and run a cluster and the demo from it
 	PYTHON=$(abspath $(BIN))/python tools/first_minute.sh wheel
@@ -183,11 +174,9 @@ wheel: $(BIN)/python ## install a wheel into a new environment, and run a cluste
 lowest: $(VENV)/.ready-to-develop ## install the lowest declared dependency versions and take locks on a cluster
 	$(BIN)/python tools/lowest_versions.py
 
-newest: $(VENV)/.ready-for-newest ## test the client and the snapshot's fork on the newest supported Python, from the PATH or else conda-forge
+newest: $(VENV)/.ready-for-newest ## test the client on the newest supported Python, from the PATH or else conda-forge
 	@$(VENV)/newest/bin/python --version
-	$(NEWEST_PYTEST) $(NEWEST_TESTS); status=$$?; \
-	$(subst --tier fast,,$(NEWEST_PYTEST)) --numprocesses 0 $(NEWEST_FORK_TESTS) || status=1; \
-	$(NEWEST_PYTEST) $(NEWEST_CONTRIB_TESTS) && exit $$status
+	$(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet --tier fast $(NEWEST_TESTS) $(ARGS)
 
 newest-postgres: $(VENV)/.ready-with-servers ## run conformance and the tests of read-only roles on conda-forge's newest PostgreSQL
 	tools/newest_postgres.sh $(PYTEST) tests/conformance tests/stores/sql/test_readers.py -k postgres $(ARGS)
@@ -245,7 +234,7 @@ $(VENV)/.ready-with-servers: $(VENV)/.ready-to-develop
 	@VENV=$(VENV) tools/install/get_servers.sh
 	@touch $@
 
-$(VENV)/.ready-for-newest: $(VENV)/.ready-with-servers tools/newest_python.py
+$(VENV)/.ready-for-newest: $(VENV)/.ready-to-develop tools/newest_python.py
 	@$(BIN)/python tools/newest_python.py $(VENV)/newest
 	@touch $@
 

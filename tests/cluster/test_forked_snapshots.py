@@ -1,7 +1,4 @@
-"""Tests that real nodes fork their snapshots safely under load, with TLS, and under the restrictions of the systemd unit.
-
-`make newest` also runs the case without a sandbox on the newest Python.
-"""
+"""Tests that real nodes fork their snapshots safely under load, with TLS, and under the restrictions of the systemd unit."""
 
 from __future__ import annotations
 

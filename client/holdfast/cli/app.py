@@ -11,7 +11,7 @@ import signal
 import sys
 import textwrap
 from collections.abc import Collection, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import click
 
@@ -180,14 +180,13 @@ class _LazyCommands(Mapping[str, click.Command]):
         return entry_points(group=ENTRY_POINT_GROUP)
 
     def __getitem__(self, name: str) -> click.Command:
-        loaded: click.Command
         if module := self._client_modules.get(name):
             loaded = getattr(importlib.import_module(f"{commands.__name__}.{module}"), module)
         else:
             with explain_missing_extras("server"):
                 loaded = self._entry_points[name].load()
         _install_help_and_argument_checks(loaded)
-        return loaded
+        return cast("click.Command", loaded)
 
     def __iter__(self) -> Iterator[str]:
         return iter(sorted({*self._client_modules, *self._entry_points.names}))

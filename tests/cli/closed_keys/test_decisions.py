@@ -129,10 +129,8 @@ def test_reference_that_was_saved_as_text_gets_no_warning(typed):
 
 def test_decomposed_key_is_also_tried_composed_and_its_result_stays_as_typed():
     (decision,) = read_row(key="cafe\u0301", result='"Zoe\u0308"').decisions
-    assert (decision.key, *decision.other_spellings) == (
-        "cafe\u0301",
-        "caf\u00e9",
-    )  # codespell:ignore
+    composed = "caf\u00e9"  # codespell:ignore
+    assert (decision.key, *decision.other_spellings) == ("cafe\u0301", composed)
     assert decision.result == '"Zoe\u0308"'
 
 
