@@ -185,7 +185,6 @@ def check_kept_state(machine: Machine, level: int, release: str, prefixes: tuple
 
 
 @each_cluster
-@pytest.mark.sampled("node")
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
 def test_data_directory_of_each_format_level_is_readable_offline(
     level: int, release: str, node: str, tmp_path: Path

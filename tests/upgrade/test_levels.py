@@ -22,7 +22,7 @@ from holdfast.table.formats.snapshot import SnapshotUnreadable
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Checkpoint, Entry, OpenSession, Operation, Origin
-from holdfast.table.outcomes import Refused
+from holdfast.table.outcomes import Granted, Refused
 from holdfast_coordinator.node.batcher import LogEntryBatcher
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.peer_levels import (
@@ -238,18 +238,21 @@ async def test_first_entry_raises_an_old_log_to_the_served_level_while_a_node_is
     assert cluster.levels[:2] == [LOWEST_SERVED_LEVEL] * 2
 
 
-async def test_node_is_not_ready_while_an_older_leader_keeps_the_level_below_the_served_one(
+async def test_node_does_not_serve_while_an_older_leader_keeps_the_level_below_the_served_one(
     cluster: Cluster,
 ) -> None:
     for name, known in (("n2", NEW), ("n3", FormatLevelRange(lowest=2, highest=2))):
         cluster.stop(name)
         cluster.start(name, known)
-    cluster.log.elect("n1")
+    cluster.log.elect("n2")
     await cluster.settle()
     for node in cluster.nodes.values():
         node.run_housekeeping()
     assert cluster.levels == [1, 1, 1]
     assert [node.is_ready for node in cluster.nodes.values()] == [True, True, False]
+    refused = await cluster.done("n3", Acquire(("low",), "low", 5_000))
+    assert (refused.code, "remove format_level_max" in refused.detail) == ("no_leader", True)
+    assert isinstance(await cluster.done("n2", Acquire(("low",), "low", 5_000)), Granted)
 
 
 @pytest.mark.parametrize(

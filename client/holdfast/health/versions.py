@@ -7,9 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from holdfast._version import __version__
 from holdfast.health.cluster_poll import find_members
 from holdfast.health.finding import Finding
+from holdfast.protocol.cluster.releases import OLDER_RELEASE_ADVICE, is_before_previous_release
 from holdfast.results.reports import view_of
+from holdfast.table.formats.levels import LOWEST_SERVED_LEVEL
 
 if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
@@ -20,6 +23,11 @@ class Build(NamedTuple):
 
     version: str
     level_max: int
+
+    @property
+    def is_too_old(self) -> bool:
+        """Whether a node of this release refuses a peer with this build."""
+        return is_before_previous_release(self.version) or self.level_max < LOWEST_SERVED_LEVEL
 
 
 def find_builds(poll: ClusterPoll) -> dict[str, Build]:
@@ -54,6 +62,9 @@ def check_versions(poll: ClusterPoll) -> list[Finding]:
         f"{build.version} up to level {build.level_max}"
         for build in distinct
     )
+    if __version__ in versions and any(build.is_too_old for build in distinct):
+        seen = f"nodes of {__version__} refuse an older release, so stop no further node ({groups})"
+        return [Finding("versions", "bad", nodes, seen, OLDER_RELEASE_ADVICE)]
     advice = "finish the rolling upgrade, one node at a time (docs/operations/upgrading.md)"
     if len(versions) > 1:
         seen = f"nodes run different versions: {', '.join(versions)} ({groups})"

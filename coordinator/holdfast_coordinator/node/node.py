@@ -65,6 +65,7 @@ from holdfast_coordinator.node.throttle import (
     paused_node_refusal,
 )
 from holdfast_coordinator.node.types import (
+    BELOW_SERVED_LEVEL,
     ClusterStatus,
     MemberAddressSource,
     Submission,
@@ -764,6 +765,8 @@ class Node:
             return self.store_refusal
         if self._is_cut_off:
             return NO_LEADER
+        if not self.is_at_served_level and self._levels.may_keep_level_low(self.leader):
+            return Refused("no_leader", BELOW_SERVED_LEVEL)
         if required_level(operation) > self._table.level:
             return self._refuse_until_upgraded(operation)
         pending, shedder, throttle = self._submissions, self._shedder, self._throttle

@@ -20,13 +20,12 @@ A rolling upgrade proceeds like this:
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, cast
 
 import msgpack
 
-from holdfast._version import PREVIOUS_RELEASE
+from holdfast.protocol.cluster.releases import is_before_previous_release
 from holdfast.table.formats.levels import LEVEL_MAX, FormatLevelRange
 from holdfast_coordinator.node.initial_limits import encode_limits
 from holdfast_coordinator.node.throttle import CONDITIONS, NO_BACKLOG, BacklogReport
@@ -106,8 +105,12 @@ class FormatLevelTracker:
 
     def is_too_old(self, report: VersionReport) -> bool:
         """Return whether the sender of a report must not take part in this node's cluster."""
-        is_older_release = _parse_release(report.version) < _parse_release(PREVIOUS_RELEASE)
-        return is_older_release or report.highest < self.supported.lowest
+        return is_before_previous_release(report.version) or report.highest < self.supported.lowest
+
+    def may_keep_level_low(self, leader: str | None) -> bool:
+        """Return whether `leader` is a peer that may go on writing entries below the lowest level that this node serves."""
+        report = self._reports.get(leader or "")
+        return report is not None and report.lowest < self.supported.lowest
 
     def record_report(self, peer: str, report: VersionReport) -> None:
         """Store a peer's latest version report."""
@@ -162,10 +165,6 @@ def decode_version_report(payload: bytes) -> VersionReport:
     age, digest = _decode_pair(later[3:4]), _decode_pair(later[4:5])
     condition = (_decode_backlog(later[2:3]), SnapshotAge(*age) if age else None, digest)
     return VersionReport(lowest, highest, level, version, limits, *condition)
-
-
-def _parse_release(version: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"[0-9]+", version)))
 
 
 def _decode_pair(fields: list[object]) -> tuple[int, int] | None:

@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Final, Literal, Protocol
 
+from holdfast.protocol.cluster.releases import OLDER_RELEASE_ADVICE
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Overloaded
 from holdfast_coordinator.raft.errors import AdminRefused
@@ -38,6 +39,9 @@ __all__ = [
 ]
 
 NodeState = Literal["leader", "follower", "candidate", "unreachable", "unknown"]
+
+BELOW_SERVED_LEVEL: Final = f"this node has not reached a format level that it serves. If that lasts: {OLDER_RELEASE_ADVICE}"
+"""Why a node does not serve early in its replay, or under a leader of the previous release that keeps the level low."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 PERIOD_NOTICE: Final = (
-    "records may be missing, so a verification period of 30 days begins when the cluster serves at format level 8: "
+    "records may be missing, so a verification period of 30 days begins when the cluster serves: "
     "once handlers with verify=True look before they act, and others may repeat finished work; see `holdfast verification`"
 )
 PLACEHOLDER_NOTICE: Final = (

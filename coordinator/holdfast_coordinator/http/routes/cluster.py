@@ -130,7 +130,7 @@ class ClusterHandlers:
             raise Problem(Code.NO_LEADER, f"not ready: {self._context.node.store_refusal.detail}")
         if status.leader is None:
             raise Problem(Code.NO_LEADER, "not ready: this node knows no leader; try another node")
-        if status.is_paused:
+        if status.is_paused or not self._context.node.is_at_served_level:
             raise Problem(Code.OVERLOADED, f"not ready: {why_not_ready(self._context.node)}")
         raise Problem(
             Code.OVERLOADED,

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from holdfast_coordinator.node.types import BELOW_SERVED_LEVEL
 from holdfast_coordinator.raft.membership.peers import NEW_DIRECTORY, explain_refusal
 from holdfast_coordinator.raft.ports import REPLAYING
 from holdfast_coordinator.raft.snapshot.repair import WAITING_FOR_COPY
@@ -44,7 +45,7 @@ def why_not_ready(node: NodePort) -> str | None:
     if lag_ms is None:
         return f"{REPLAYING}: {status.applied_index} entries applied, {status.commit_index} known to be committed"
     if not node.is_at_served_level:
-        return "the leader has not raised the format level yet; see `holdfast doctor`"
+        return BELOW_SERVED_LEVEL
     return f"behind the leader's commit index for {lag_ms} ms"
 
 

@@ -10,7 +10,7 @@ import logging
 from collections import Counter
 from typing import Final
 
-from holdfast._version import PREVIOUS_RELEASE
+from holdfast.protocol.cluster.releases import OLDER_RELEASE_ADVICE
 from holdfast_coordinator.raft.transport import tls
 
 LOG_REPEAT_SECONDS: Final = 3600.0
@@ -31,9 +31,7 @@ ADVICE_BY_REASON: Final = {
     "another cluster": "the peer's cluster has a different name or incarnation (restore count); check its configuration",
     SECOND_PROCESS: "another process is still connected under this name. Unless the node has just restarted, stop the "
     "refused process, which may run on a cloned machine, and leave the connected one as it is",
-    OLDER_RELEASE: f"a rolling upgrade is possible only from {PREVIOUS_RELEASE} at its highest format level. Either stop all "
-    "nodes, and start this release on their data directories; or first upgrade every node to "
-    f"{PREVIOUS_RELEASE}, and remove format_level_max (docs/operations/upgrading.md)",
+    OLDER_RELEASE: OLDER_RELEASE_ADVICE,
     tls.NO_TLS: "the peer does not use TLS; set `raft_tls` on all nodes or on none",
     tls.UNEXPECTED_TLS: "the peer uses TLS and this node does not; set `raft_tls` on all nodes or on none",
     TLS_HANDSHAKE_ABORTED: (

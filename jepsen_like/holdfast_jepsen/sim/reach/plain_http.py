@@ -25,9 +25,7 @@ def _probe_answer(situation: str, condition: Callable[[Any, Any], object]) -> Pr
         f"plain HTTP: {situation}",
         FinalAnswerChecker,
         "_record_answer",
-        before=lambda _, acquire, response: (
-            not acquire.is_before_upgrade and condition(acquire, response)
-        ),
+        before=lambda _, acquire, response: condition(acquire, response),
     )
 
 

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
+from holdfast._version import PREVIOUS_RELEASE, __version__
 from holdfast.health.cluster_poll import ClusterPoll
 from holdfast.health.versions import check_versions
 from holdfast.results.reports import parse_node_report
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 
 from .test_doctor import raw
 
@@ -55,6 +57,22 @@ def test_mixed_cluster_is_a_warning_even_if_the_odd_node_is_known_only_from_its_
     assert found.severity == "warning"
     assert words in found.seen
     assert f"n1, n2: 0.1.0 up to level 4; n3: {third[0]} up to level {third[1]}" in found.seen
+
+
+@pytest.mark.parametrize(
+    ("others", "severity", "advice"),
+    [
+        ((PREVIOUS_RELEASE, LOWEST_SERVED_LEVEL), "warning", "finish the rolling upgrade"),
+        ((PREVIOUS_RELEASE, LOWEST_SERVED_LEVEL - 1), "bad", "Either stop all nodes"),
+        (("0.7.0", LOWEST_SERVED_LEVEL), "bad", "Either stop all nodes"),
+    ],
+)
+def test_rolling_upgrade_is_advised_only_beside_nodes_that_this_release_accepts(
+    others, severity, advice
+):
+    (found,) = check_versions(poll(others, others, (__version__, HIGHEST_LEVEL)))
+    assert found.severity == severity
+    assert advice in found.advice
 
 
 def test_equal_nodes_are_called_uniform() -> None:
