@@ -138,5 +138,6 @@ def posted(url: str, body: dict[str, Any]) -> dict[str, Any]:
         with urllib.request.urlopen(request, timeout=20) as response:  # noqa: S310 - as above
             answer: dict[str, Any] = json.load(response)
     except urllib.error.HTTPError as refusal:
-        answer = json.load(refusal)
+        with refusal:
+            answer = json.load(refusal)
     return answer
