@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 from typing import TYPE_CHECKING
 
 import pytest
+
+from kit.waiting import has_ended, until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,12 +38,8 @@ async def test_nodes_exit_when_parent_process_is_killed(tmp_path: Path) -> None:
         *(sys.executable, "-c", PROGRAM, str(tmp_path)), stdout=asyncio.subprocess.PIPE
     )
     assert program.stdout is not None
-    node = os.pidfd_open(int(await program.stdout.readline()))
-    ended = asyncio.Event()
-    asyncio.get_running_loop().add_reader(node, ended.set)
+    node = int(await program.stdout.readline())
+    assert not has_ended(node)
     program.kill()
     await program.wait()
-    async with asyncio.timeout(60):
-        await ended.wait()
-    asyncio.get_running_loop().remove_reader(node)
-    os.close(node)
+    await until(lambda: has_ended(node))

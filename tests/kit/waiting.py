@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import linecache
 import socket
+import subprocess
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -103,3 +104,10 @@ def _build_timeout(probe: Callable[[], Any], seconds: float, last: object) -> Ti
         source = linecache.getline(code.co_filename, code.co_firstlineno).strip()
         condition = f"`{source}` ({code.co_filename}:{code.co_firstlineno})"
     return TimeoutError(f"waited {seconds:g} s in vain for {condition}; last result: {last!r:.500}")
+
+
+def has_ended(pid: int) -> bool:
+    """Return whether a process has exited, even if its parent has not reaped it. It need not be a child of this process."""
+    listing = ["ps", "-o", "stat=", "-p", str(pid)]
+    state = subprocess.run(listing, capture_output=True, text=True, check=False).stdout.strip()  # noqa: S603 - a fixed command
+    return state[:1] in ("", "Z")

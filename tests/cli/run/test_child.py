@@ -15,7 +15,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.run import child, process_group
 from holdfast.cli.run.child import SignalRelay, run_child
 from holdfast.sessions.lease import Lease
-from kit.waiting import until
+from kit.waiting import has_ended, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -44,8 +44,8 @@ signal.pause()
 """
 
 
-needs_pidfd = pytest.mark.skipif(
-    not hasattr(os, "pidfd_open"), reason="needs Linux: waits for a process that is not our child"
+needs_linux = pytest.mark.skipif(
+    sys.platform != "linux", reason="only Linux ends a process with its parent"
 )
 
 
@@ -138,15 +138,14 @@ async def test_cancellation_kills_child_that_ignores_sigterm(line: Any) -> None:
         os.kill(pid, 0)
 
 
-@needs_pidfd
 async def test_cancellation_kills_grandchildren(line: Any) -> None:
     task = asyncio.ensure_future(run([sys.executable, "-c", WITH_GRANDCHILD], line))
-    grandchild = asyncio.ensure_future(end_of(int(await line.said())))
-    await asyncio.sleep(0)  # it has to be looked at while it lives
+    grandchild = int(await line.said())
+    assert not has_ended(grandchild)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    await grandchild
+    await until(lambda: has_ended(grandchild))
 
 
 async def test_missing_executable_raises_file_not_found() -> None:
@@ -193,28 +192,15 @@ async def killed_wrapper_of(line: Any, grace: float, *command: str) -> asyncio.T
     )
     assert process.stdout is not None
     assert await process.stdout.readline() == b"started\n"
-    ended = asyncio.ensure_future(end_of(int(await line.said())))
-    await asyncio.sleep(0)  # it has to be looked at while it lives
+    pid = int(await line.said())
+    assert not has_ended(pid)
+    ended = asyncio.ensure_future(until(lambda: has_ended(pid)))
     process.kill()
     await process.wait()
     return ended
 
 
-async def end_of(pid: int) -> None:
-    """Wait until the process `pid` exits; it need not be a child of this process."""
-    descriptor = os.pidfd_open(pid)
-    ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    loop = asyncio.get_running_loop()
-    loop.add_reader(descriptor, lambda: ended.done() or ended.set_result(None))
-    try:
-        async with asyncio.timeout(20):
-            await ended
-    finally:
-        loop.remove_reader(descriptor)
-        os.close(descriptor)
-
-
-@needs_pidfd
+@needs_linux
 @pytest.mark.parametrize("grace", [30.0, 0.1])
 async def test_child_exits_when_wrapper_is_killed(line: Any, grace: float) -> None:
     """If `holdfast lock` is killed with SIGKILL, the command that it started must stop, even one that ignores SIGTERM.
@@ -226,7 +212,7 @@ async def test_child_exits_when_wrapper_is_killed(line: Any, grace: float) -> No
     await (await killed_wrapper_of(line, grace, "/bin/sh", "-c", script))
 
 
-@needs_pidfd
+@needs_linux
 async def test_grandchildren_exit_when_wrapper_is_killed(line: Any) -> None:
     """If `holdfast lock` is killed, the processes that its command has started must end too.
 

@@ -78,12 +78,14 @@ class StoredNode:
             {},
         )
 
+    def capture(self):
+        state, update = compaction.capture_table(self.machine)
+        return Capture(state, self.snapshots.manifest, update)
+
     def build_snapshot(self):
         job = self.build_job()
-        state, update = compaction.capture_table(self.machine)
-        capture = Capture(state, self.snapshots.manifest, update)
         return job.output, write_capture(
-            self.directory.files, job, capture, compaction.write_update
+            self.directory.files, job, self.capture(), compaction.write_update
         )
 
     def commit_snapshot(self, name, info):

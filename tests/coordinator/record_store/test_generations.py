@@ -11,12 +11,14 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from coordinator.record_store.stored_node import read_whole_state
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError, SnapshotFileError
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
+from holdfast_coordinator.raft.snapshot.forking import CAPTURE_DESCRIPTOR
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
 from holdfast_coordinator.raft.storage import recovery
 from holdfast_coordinator.raft.storage.disk import OsDirectory
@@ -296,7 +298,7 @@ def test_store_older_than_snapshot_is_refused(node):
         node.store.switch(node.machine, older)
 
 
-def test_failed_write_loses_no_data_and_is_not_reported_as_damage(node):
+def test_failed_write_loses_no_data_and_is_not_reported_as_damage(node, tmp_path):
     def limit_file_size():
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         resource.setrlimit(resource.RLIMIT_FSIZE, (150_000, 150_000))
@@ -304,7 +306,10 @@ def test_failed_write_loses_no_data_and_is_not_reported_as_damage(node):
     rng = random.Random(2)  # noqa: S311 - seeded test data
     for number in range(100):
         node.complete(f"more/{number}", rng.randbytes(1_000).hex())
-    command, pipe = compaction.snapshot_subprocess_command(), subprocess.PIPE
+    capture, pipe = tmp_path / "capture", subprocess.PIPE
+    capture.write_bytes(msgspec.msgpack.encode(node.capture()))
+    with_capture = ("sh", "-c", f'exec "$@" {CAPTURE_DESCRIPTOR}<"$0"', capture)
+    command = (*with_capture, *compaction.snapshot_subprocess_command())
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, preexec_fn=limit_file_size) as child:  # noqa: S603, PLW1509 - our own program
         child.stdin.write(node.build_job().to_json().encode() + b"\n")
         child.stdin.flush()

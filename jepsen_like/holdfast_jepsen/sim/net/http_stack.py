@@ -133,7 +133,12 @@ def _close_connections() -> None:
         if type(each) is connector.Connection:
             each.close()
         elif type(each) is connector.TCPConnector:
-            with contextlib.suppress(StopIteration), contextlib.closing(each.close()) as closing:
+            # On a loop that is open, the connector would start a task to wait for its sockets.
+            with (
+                mock.patch.object(ClientProcess, "is_closed", return_value=True),
+                contextlib.suppress(StopIteration),
+                contextlib.closing(each.close()) as closing,
+            ):
                 closing.send(None)
 
 

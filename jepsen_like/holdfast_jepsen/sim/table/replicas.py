@@ -98,6 +98,11 @@ class LaggingNode:
         return self._log.leader
 
     @property
+    def is_at_served_level(self) -> bool:
+        """Whether this node has applied an entry, each of which has the highest format level."""
+        return self.machine.level == HIGHEST_LEVEL
+
+    @property
     def is_table_readable(self) -> bool:
         """Return whether this node's lock table may be read, which it may not while a log entry is partly applied."""
         return self._readable.is_set()
