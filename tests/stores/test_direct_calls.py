@@ -10,6 +10,7 @@ import os
 import select
 import socket
 import threading
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -161,9 +162,17 @@ def test_exception_of_a_signal_handler_at_any_step_reaches_the_caller_and_strand
     hf, warm, error, monkeypatch
 ):
     monkeypatch.setattr(direct_connections, "MISSES_BEFORE_OPENING", 2)
-    caught = []
+    caught, may_be_lost = [], set()
 
     def interrupt(step):
+        # The manual names this exception: redis-py ignores every OSError at the end of its poll of a socket.
+        innermost = [each.name for each in traceback.extract_stack()[-5:-2]]
+        if issubclass(error, OSError) and innermost == [
+            "can_read",
+            "can_read",
+            "_read_from_socket",
+        ]:
+            may_be_lost.add(step)
         raise error(step)
 
     def call(step):
@@ -173,7 +182,7 @@ def test_exception_of_a_signal_handler_at_any_step_reaches_the_caller_and_strand
             caught.append(raised.args[0])
 
     for step in at_every_step(call, interrupt):
-        assert caught[-1:] == [step]
+        assert caught[-1:] == [step] or step in may_be_lost
         block_until(lambda: not hf.list_locks().locks)
         warm(hf)
 

@@ -31,6 +31,13 @@ async def stop_tasks(*tasks: asyncio.Task[Any] | None) -> None:
         await asyncio.gather(*running, return_exceptions=True)
 
 
+def raise_if_cancelled() -> None:
+    """Raise a cancellation of the current task that other code has suppressed, or has replaced by another error."""
+    task = asyncio.current_task()
+    if task is not None and task.cancelling():
+        raise asyncio.CancelledError
+
+
 class BackgroundTasks:
     """A group of background tasks that can be cancelled and awaited together."""
 

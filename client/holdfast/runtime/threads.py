@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
-from holdfast.runtime.work_queue import WorkQueue, has_greenlets, new_work_queue
+from holdfast.runtime.work_queue import PipeQueue, WorkQueue, has_greenlets, new_work_queue
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -159,6 +159,8 @@ class DaemonThreadPool:
             self._run_job(*job)
             del job  # allow garbage collection while idle
         if next(self._exits) == self.started:  # none starts after `close`
+            if isinstance(self.queue, PipeQueue):
+                self.queue.release_pipe()
             self._at_end()
 
     def _run_job(self, work: Callable[[], Any], done: _Reply) -> None:

@@ -52,31 +52,44 @@ class PipeQueue[T]:
 
     def __init__(self) -> None:
         self._items: deque[T] = deque()
-        self._pipes: list[tuple[int, int]] = []
+        self._pipes: list[_Pipe] = []
 
     def put(self, item: T, /) -> None:
         """Add an item."""
-        descriptor = self._pipe()[1]
+        pipe = self._pipe()
         try:
             self._items.append(item)
         finally:  # a signal handler may raise after the call
-            os.write(descriptor, b".")
+            os.write(pipe.writer, b".")
 
     def get(self) -> T:
         """Wait for the oldest item, and remove it."""
-        os.read(self._pipe()[0], 1)
+        pipe = self._pipe()
+        os.read(pipe.reader, 1)
         return self._items.popleft()
 
     def qsize(self) -> int:
         """Return the number of items."""
         return len(self._items)
 
-    def _pipe(self) -> tuple[int, int]:
-        if not self._pipes:
-            pipe = os.pipe()
-            weakref.finalize(self, _close_pipe, pipe, os.getpid()).atexit = False
-            self._pipes.append(pipe)
-        return self._pipes[0]  # threads that race here all take the first
+    def release_pipe(self) -> None:
+        """Close the pipe without waiting for the garbage collector. Call this when no thread will read again."""
+        self._pipes.clear()
+
+    def _pipe(self) -> _Pipe:
+        if pipes := self._pipes[:1]:
+            return pipes[0]
+        pipe = _Pipe()
+        self._pipes.append(pipe)
+        return next(iter(self._pipes), pipe)  # threads that race here all take the first
+
+
+class _Pipe:
+    """A pipe that closes when its last user drops it, so that a late writer never meets a reused descriptor."""
+
+    def __init__(self) -> None:
+        self.reader, self.writer = pipe = os.pipe()
+        weakref.finalize(self, _close_pipe, pipe, os.getpid()).atexit = False
 
 
 def _close_pipe(pipe: tuple[int, int], pid: int) -> None:

@@ -25,7 +25,7 @@ def test_a_full_pipe_queue_gives_each_item_to_one_thread():
 def test_a_dropped_pipe_queue_closes_its_pipe():
     queue = PipeQueue()
     queue.put(1)
-    (pipe,) = queue._pipes
+    (pipe,) = [(each.reader, each.writer) for each in queue._pipes]
     del queue
     for descriptor in pipe:
         with pytest.raises(OSError, match="Bad file descriptor"):

@@ -148,7 +148,7 @@ class DirectConnections:
 def _raise_if_from_signal_handler(error: BaseException) -> None:
     """Raise the exception of a signal handler, also if redis-py has taken it for a socket's error and replaced it."""
     cause = error.__context__
-    if cause and cause.__traceback__ and package_of(cause.__traceback__.tb_frame) == "redis":
-        error = cause
+    while cause and cause.__traceback__ and package_of(cause.__traceback__.tb_frame) == "redis":
+        error, cause = cause, cause.__context__
     if is_from_signal_handler(error):
         raise error from None
