@@ -298,6 +298,13 @@ def test_first_installation_finds_the_servers_python(machine, pythons, chosen):
     assert machine.install("0.9.0") == chosen
 
 
+def test_environment_is_made_by_the_interpreter_behind_a_link(machine, tmp_path):
+    machine.add_python("unpacked", "3.14")
+    (tmp_path / "bin/python3.14").symlink_to("unpacked")
+    machine.install("0.9.0")
+    assert (machine.prefix / "bin/python").readlink().name == "unpacked"
+
+
 def test_named_python_is_preferred_and_later_releases_keep_it(machine):
     machine.add_python("python3.14", "3.14")
     machine.add_python("our python", "3.14")

@@ -139,7 +139,8 @@ build_release() {
   chmod 755 "$new_release"
   python=$new_release/bin/python
   echo "installing $wheel into $new_release, with $interpreter"
-  "$interpreter" -I -m venv "$new_release" ||
+  # Through a link, a Python that was unpacked or moved makes an environment that lacks the standard library.
+  "$(realpath "$(command -v "$interpreter")")" -I -m venv "$new_release" ||
     fail "$interpreter made no virtual environment, so nothing was changed. PYTHON=... chooses another interpreter"
   check_interpreter
 
