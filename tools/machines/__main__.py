@@ -3,8 +3,9 @@
     make machines
     make machines ARGS="--base /var/tmp/debian"
 
-It needs root, Linux 5.14 or later, debootstrap, nft, a Debian mirror and a package index. It changes no setting of the host, and
-removes all that it created, except the folder of --base. The machines share the host's kernel, and are no security boundary.
+It needs root, Linux 5.14 or later, debootstrap, nft, micromamba, a Debian mirror, conda-forge and a package index.
+It changes no setting of the host, and removes all that it created, except the folder of --base.
+The machines share the host's kernel, and are no security boundary.
 
 The exit code is 0 if every stage passed, 1 if one failed, 2 if the host lacks something, and 130 after an interruption.
 """
@@ -41,6 +42,7 @@ def run(kept_base: Path | None) -> None:
     manual = Manual()
     with use_host() as host:
         log(f"working in {host.folder}")
+        software.provide_python(host)
         base = software.provide_base(host, kept_base)
         software.provide_releases(host)
         machines = create_machines(host, base)

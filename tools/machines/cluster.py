@@ -48,10 +48,17 @@ class Operator:
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
+        self._environment = ""
 
     def set_up(self) -> None:
         self.machine.boot()
-        self.machine.run(f"python3 -m venv venv; mkdir {CLONE} /backups")
+        self.machine.run(f"mkdir {CLONE} /backups")
+        self.change_environment("python3 -m venv venv; . venv/bin/activate")
+
+    def change_environment(self, script: str) -> None:
+        """Run commands that activate a virtual environment, and use that for all later commands."""
+        _show(self.machine, script)
+        self._environment = self.machine.run(f"{script}; printenv VIRTUAL_ENV").splitlines()[-1]
 
     def check_out(self, release: Release) -> None:
         """Replace the clone's source with that of `release`. Bundles and built wheels stay, as they would with git."""
@@ -62,7 +69,7 @@ class Operator:
 
     def run(self, script: str) -> str:
         _show(self.machine, script)
-        return self.machine.run(f". venv/bin/activate; cd {CLONE}; {script}")
+        return self.machine.run(f". {self._environment}/bin/activate; cd {CLONE}; {script}")
 
     def add_setting(self, line: str) -> None:
         self.run(f"echo {shlex.quote(line)} >> {CONFIG}")
@@ -136,6 +143,11 @@ class Node:
             self.is_ready() and self.read_state().version == release.version,
             f"{self.name} serves with {release.version}",
         )
+
+    def require_python(self, version: str) -> None:
+        """Raise `CheckFailed` unless the node's process is an interpreter of `version`."""
+        program = self.machine.run(f"readlink /proc/{self.read_pid()}/exe")
+        require(program.endswith(f"/python{version}"), f"{self.name} runs on Python {version}")
 
     def _build_request(self, path: str) -> str:
         shortcut = "--connect-to ::127.0.0.1: " if self.machine.name == BEHIND_NAT else ""

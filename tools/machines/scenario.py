@@ -21,7 +21,7 @@ from machines.cluster import (
     require_text,
 )
 from machines.machine import Machine
-from machines.software import NEW, OLD
+from machines.software import ADD_PYTHON, DEBIAN_PYTHON, NEW, OLD, SERVER_PYTHON
 
 RENEW_WITH_WHEEL: Final = "holdfast init --renew --wheel"
 RENEW_WITH_OLD: Final = f"{RENEW_WITH_WHEEL} dist/{OLD.wheel_name}"
@@ -50,20 +50,32 @@ def install_old_release(cluster: Cluster) -> None:
     workers.install(operator.machine)
 
 
+def refuse_upgrade_until_python_is_added(cluster: Cluster) -> None:
+    operator = cluster.operator
+    operator.machine.run(ADD_PYTHON)
+    operator.change_environment(cluster.manual.create_environment)
+    operator.check_out(NEW)
+    bundles = operator.write_bundles_aside(cluster.manual.prepare_upgrade)
+    output = _fail_on_machine(cluster.n1.machine, "n1", bundles, cluster.manual.upgrade)
+    require_text(output, f"needs Python {SERVER_PYTHON}", f"python3 is Python {DEBIAN_PYTHON}")
+    for node in cluster.nodes:
+        node.machine.run(ADD_PYTHON)
+
+
 def upgrade_one_node_with_pip_and_go_back(cluster: Cluster) -> None:
     """Take the steps for an installation without bundles. The other nodes keep the format level from rising."""
-    cluster.operator.check_out(NEW)
-    cluster.operator.run(cluster.manual.build_wheel)
     node = cluster.n3
     node.machine.run(f"cp {CLONE}/dist/*.whl {CLONE}/constraints.txt .")
     node.follow(f"{LOG_IN}\n{cluster.manual.try_with_pip}")
     node.follow(cluster.manual.upgrade_with_pip)
     node.require_serving(NEW)
+    node.require_python(SERVER_PYTHON)
     require_text(cluster.operator.run(cluster.manual.doctor), "nodes run different versions")
 
-    node.machine.run(f"cp /share/{OLD.version}/constraints.txt .")
-    node.follow(cluster.manual.upgrade_with_pip.replace(NEW.wheel_name, OLD.wheel_name))
+    node.follow(cluster.manual.go_back_with_pip)
+    node.wait_until_ready()
     node.require_serving(OLD)
+    node.require_python(DEBIAN_PYTHON)
 
 
 def upgrade_with_pinned_level(cluster: Cluster) -> None:
@@ -72,6 +84,7 @@ def upgrade_with_pinned_level(cluster: Cluster) -> None:
     for node in cluster.nodes:
         output = node.install(bundles, cluster.manual.upgrade)
         node.require_serving(NEW)
+        node.require_python(SERVER_PYTHON)
         require_text(output, f"from {OLD.version} to {NEW.version}")
     for command in (
         "holdfast --version",
@@ -89,6 +102,7 @@ def go_back(cluster: Cluster) -> None:
     for node in cluster.nodes:
         node.install(bundles, cluster.manual.downgrade)
         node.require_serving(OLD)
+        node.require_python(DEBIAN_PYTHON)
 
 
 def refuse_bad_bundles(cluster: Cluster) -> None:
@@ -187,6 +201,7 @@ def replace_machine(cluster: Cluster) -> None:
     lost.destroy()
     cluster.move_n3_to_spare()
     cluster.spare.boot()
+    cluster.spare.run(ADD_PYTHON)
     operator.run(
         f"sed -i s/{lost.name}.example/{cluster.spare.name}.example/g {CONFIG} {BUNDLES}/*/env.sh"
     )
@@ -256,6 +271,7 @@ def lose_all_machines_and_restore(cluster: Cluster) -> None:
         node.machine.destroy()
     for node in cluster.nodes:
         node.machine.boot()
+        node.machine.run(ADD_PYTHON)
         node.machine.run(f"cp {CLONE}/holdfast.backup .")
     cluster.n3.follow(cluster.manual.listen_behind_nat)
 
@@ -307,6 +323,7 @@ def _take_fence(cluster: Cluster) -> int:
 
 
 STAGES_UNDER_LOAD: Final = (
+    refuse_upgrade_until_python_is_added,
     upgrade_one_node_with_pip_and_go_back,
     upgrade_with_pinned_level,
     go_back,

@@ -1,4 +1,4 @@
-"""Fetches the machines' software: Debian, the sources of two releases, and the wheels that stand in for a package index."""
+"""Fetches the machines' software: Debian, Python, the sources of two releases, and wheels that stand in for a package index."""
 
 from __future__ import annotations
 
@@ -20,6 +20,15 @@ DEBIAN_RELEASE: Final = "bookworm"
 DEBIAN_PYTHON: Final = "3.11"
 DEBIAN_GLIBC_MINOR: Final = 36
 DEBIAN_PACKAGES: Final = "systemd,systemd-sysv,dbus,python3,python3-venv,curl,sudo,procps"
+
+SERVER_PYTHON: Final = "3.14"
+"""The Python of this tree's server, which Debian lacks. The previous release runs on Debian's."""
+PYTHON_PREFIX: Final = f"/opt/python{SERVER_PYTHON}"
+ADD_PYTHON: Final = (
+    f"cp -a /share/python {PYTHON_PREFIX}; "
+    f"ln -s {PYTHON_PREFIX}/bin/python{SERVER_PYTHON} /usr/local/bin"
+)
+"""Leaves a machine as the manual's commands with micromamba would, for which it has no network."""
 
 
 class Release(NamedTuple):
@@ -61,6 +70,26 @@ def _build_base(host: Host) -> Path:
     return base
 
 
+def build_python_command(version: str, target: Path, prefix: str, cache: Path) -> list[str | Path]:
+    """Return a command that puts conda-forge's Python into `target`, for a system that will have that folder at `prefix`.
+
+    Unlike the host's interpreter, that build brings its own libraries. It takes micromamba to install for another prefix.
+    """
+    return [
+        *("micromamba", "create", "--quiet", "--yes", "--root-prefix", cache),
+        *("--prefix", target, "--relocate-prefix", prefix),
+        *("--override-channels", "--channel", "conda-forge", f"python={version}"),
+    ]
+
+
+def provide_python(host: Host) -> None:
+    """Put the server's Python into /share/python, from where `ADD_PYTHON` copies it."""
+    require_program("micromamba")
+    log(f"fetching Python {SERVER_PYTHON}")
+    target, cache = host.share / "python", host.folder / "conda"
+    host.run(*build_python_command(SERVER_PYTHON, target, PYTHON_PREFIX, cache))
+
+
 def provide_releases(host: Host) -> None:
     """Put the source of each release into /share/VERSION, and the wheels that it needs into /share/index."""
     exports = {
@@ -73,10 +102,10 @@ def provide_releases(host: Host) -> None:
         source.mkdir()
         script = f'cd "$0" && {export} | tar -x -C "$1"'
         host.run("bash", "-o", "pipefail", "-c", script, ROOT, source)
-        _download_dependencies(host, source)
+        _download_dependencies(host, source, DEBIAN_PYTHON if release is OLD else SERVER_PYTHON)
 
 
-def _download_dependencies(host: Host, source: Path) -> None:
+def _download_dependencies(host: Host, source: Path, python: str) -> None:
     """Download the wheels that build and run `source` on the machines, whose Python and C library may differ from the host's."""
     project = tomllib.loads((source / "pyproject.toml").read_text())
     tags = ["manylinux2014"]
@@ -88,7 +117,7 @@ def _download_dependencies(host: Host, source: Path) -> None:
     host.run(*pip, "wheel", "--use-pep517", *pins, "--no-deps", "--wheel-dir", index, "pysyncobj")
     host.run(
         *(*pip, "download", *pins, "--dest", index, "--find-links", index),
-        *("--only-binary=:all:", f"--python-version={DEBIAN_PYTHON}"),
+        *("--only-binary=:all:", f"--python-version={python}"),
         *(f"--platform={tag}_{platform.machine()}" for tag in tags),
         *project["build-system"]["requires"],
         f"{source}[server]",
