@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # The image of a Holdfast node. Build it from the root of the repository: docker build -f deploy/docker/Dockerfile -t holdfast .
-# It uses the Python version that the full test suite runs on.
-FROM python:3.11-slim-bookworm AS build
+# The server needs Python 3.14, because rocksdict has no build for 3.15.
+FROM python:3.14-slim-bookworm AS build
 WORKDIR /src
 COPY pyproject.toml constraints.txt README.md LICENSE ./
 COPY client client
@@ -9,7 +9,7 @@ COPY coordinator coordinator
 RUN python -m venv /opt/holdfast \
  && /opt/holdfast/bin/pip install --no-cache-dir --disable-pip-version-check --constraint constraints.txt '.[server]'
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-bookworm
 # Debian keeps only the newest version of a package, so a pinned one would break the build.
 # hadolint ignore=DL3008
 RUN apt-get update \

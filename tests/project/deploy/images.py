@@ -1,7 +1,7 @@
 """Builds deploy/docker/Dockerfile with buildah, and runs the image, without a registry or a container engine.
 
-The Dockerfile's base image is replaced by a minimal Debian of the same release and with the same version of Python. Debian's files
-come from the mirror that apt uses on this machine, and the wheels from pip's index.
+The Dockerfile's base image is replaced by a minimal Debian of the same release, with the same version of Python in /usr/local.
+Debian's files come from the mirror that apt uses on this machine, Python from conda-forge, and the wheels from pip's index.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from deploy_files import KIT, ROOT
+from machines.software import build_python_command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -84,6 +85,8 @@ def find_missing_requirement() -> str | None:
     """Return why this machine cannot build the image, or None if it can."""
     if os.geteuid() != 0:
         return "not root"
+    if shutil.which("micromamba") is None:
+        return "micromamba is missing; install it"
     missing = [each for each in PROGRAMS if shutil.which(each) is None]
     return f"{missing[0]} is missing; run `make programs`" if missing else None
 
@@ -98,11 +101,13 @@ def build_image(folder: Path) -> Image:
 
     (base,) = set(re.findall(r"(?m)^FROM (\S+)", DOCKERFILE.read_text()))
     python, release = re.findall(r"^python:([\d.]+)-slim-(\w+)$", base)[0]
-    _bootstrap_debian(folder / "base", release, python)
+    _bootstrap_debian(folder / "base", release)
+    _run(*build_python_command(python, folder / "python", "/usr/local", folder / "conda"))
     _download_wheels(folder / "wheels", python)
 
     container = buildah("from", "scratch")
     buildah("add", "--quiet", container, folder / "base", "/")
+    buildah("add", "--quiet", container, folder / "python", "/usr/local")
     variables = ("PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8")
     variables_of_pip = ("PIP_NO_INDEX=1", "PIP_FIND_LINKS=/wheels")
     buildah("config", *(f"--env={each}" for each in (*variables, *variables_of_pip)), container)
@@ -123,15 +128,14 @@ def build_image(folder: Path) -> Image:
     )
 
 
-def _bootstrap_debian(target: Path, release: str, python: str) -> None:
+def _bootstrap_debian(target: Path, release: str) -> None:
     mirrors = _run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian").split()
     _run(
         *("env", "--unset=TMPDIR"),  # that folder does not exist in the new system
         *("unshare", "--mount"),  # an interrupted debootstrap would leave its mounts behind
-        *("debootstrap", "--variant=minbase", "--include=python3,python3-venv,python-is-python3"),
+        *("debootstrap", "--variant=minbase"),
         *(release, target, *mirrors[:1]),  # without apt's lists, debootstrap has a default
     )
-    assert (target / f"usr/bin/python{python}").exists(), f"{release} has another Python"
     shutil.rmtree(target / "var/cache/apt/archives")
 
 
@@ -149,8 +153,6 @@ def _download_wheels(target: Path, python: str) -> None:
         *(f"--platform={tag}_{platform.machine()}" for tag in tags),
         *project["build-system"]["requires"],
         f"{ROOT}[server]",
-        # Only older Pythons need this, and pip evaluates such conditions for this machine's Python.
-        "typing-extensions",
     )
 
 

@@ -5,7 +5,7 @@ health check and stop signal. Each node has its own namespaces and volume, a rea
 
 Not covered:
 
-* The published base image. Debian's own Python stands in for it (images.py).
+* The published base image. Debian with conda-forge's Python stands in for it (images.py).
 * Docker, BuildKit, Compose and Kubernetes. `unshare` and `chroot` start the containers, so there are no published ports, no name
   server, no restart policy, no seccomp filter and no limit of memory.
 * TLS and tokens, and other processors than this machine's.
