@@ -88,7 +88,10 @@ class Store:
     def connect(self, link: Link | None = None) -> holdfast.AsyncClient:
         """Create a client."""
         settings = Settings(
-            ("store",), ttl=TTL_SECONDS, timeout=TIMEOUT_SECONDS, known_cluster=KnownCluster()
+            ("store",),
+            ttl=TTL_SECONDS,
+            timeout=TIMEOUT_SECONDS,
+            known_cluster=KnownCluster(clock=self.clock),
         )
         ports = Ports(self.clock, lambda: 0.5, self._session_ids.__next__, link or Link(self.node))
         return holdfast.AsyncClient(settings, ports)
