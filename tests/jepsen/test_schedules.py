@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import astuple
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from holdfast_jepsen.sim.checker import reused_sessions
 from holdfast_jepsen.sim.corpus import CorpusEntry
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
+from holdfast_jepsen.sim.verdict import check_cluster
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 CORPUS = Path(__file__).parent / "corpus"
@@ -46,13 +48,26 @@ def test_saved_regression_schedules_fail_only_with_their_bug_restored(path: Path
 
 
 @pytest.mark.release
-def test_second_grant_is_a_violation_if_the_cluster_should_remember_every_session(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("may_forget", [False, True])
+def test_second_grant_to_a_session_is_a_violation_unless_the_cluster_may_forget_sessions(
+    may_forget: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    text = (CORPUS / "session-created-again.json").read_bytes()
-    monkeypatch.setattr(reused_sessions, "SESSIONS_PER_RUN_MAX", 0)
-    reasons = msgspec.json.decode(text, type=CorpusEntry).run().reasons
-    assert any("was told of no acquire" in each for each in reasons), reasons
+    """Random runs very rarely create a session twice, so this test adds such a grant to the log of a quiet run."""
+
+    def check_with_second_grant(cluster):
+        log = cluster.invariants
+        told = [each for each in cluster.history.operations if each.kind == "acquire"]
+        session, keys = log.tokens[next(each.token for each in told if each.result == "ok")]
+        for extra in range(1, len(told) + 1):  # more than the acquires with an unknown outcome
+            log.tokens[log.last_token + extra] = session, keys
+        log.reused_sessions.add(session)
+        return check_cluster(cluster)
+
+    monkeypatch.setattr("holdfast_jepsen.sim.run.check_cluster", check_with_second_grant)
+    monkeypatch.setattr(reused_sessions, "SESSIONS_PER_RUN_MAX", math.inf if may_forget else 0)
+    options = RunOptions(plan=(), workload="many-keys", scenario="")
+    reasons = run(1, run_options=options, fault_seconds=1.0).reasons
+    assert any("was told of no acquire" in each for each in reasons) != may_forget, reasons
 
 
 @pytest.mark.release

@@ -1,4 +1,4 @@
-"""Tests of the check that the final answer to an acquire is final, and of the two exceptions that it makes."""
+"""Tests of the check that the final answer to an acquire is final, and of the exception that it makes."""
 
 from __future__ import annotations
 
