@@ -188,6 +188,7 @@ class World:
         for actor in self.actors:
             actor.is_dead = True
         for actor in self.actors:
+            actor.adopt_eager_tasks()
             actor.end()
 
     def note(self, what: str) -> None:
@@ -285,6 +286,13 @@ class Actor(_EventLoop):
         finally:
             asyncio._set_running_loop(before)
         self.kill()
+
+    def adopt_eager_tasks(self) -> None:
+        """Let `end` also close the tasks that bypassed `create_task`, as aiohttp's eager ones do. Their order is arbitrary."""
+        known = {coro for coro, _ in self._coroutines}
+        for task in asyncio.all_tasks(cast("Any", self)):
+            if (coro := task.get_coro()) is not None and coro not in known:
+                self._coroutines.append((coro, task.get_context()))
 
     def cancel_tasks(self) -> None:
         """Cancel every task, in the order of creation."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import os
 import subprocess
@@ -47,6 +48,25 @@ def test_same_seed_gives_same_trace_across_processes() -> None:
 def test_regression_seeds_cause_no_violation(seed: int) -> None:
     outcome = run(seed, run_options=RunOptions(scenario=""), fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
+
+
+def test_closed_world_ends_an_eager_task_while_its_loop_runs() -> None:
+    """aiohttp starts its handlers like this. Left to the collector, their cleanup would fail in a later test."""
+    world, loops = World(), []
+    actor = Actor(world, "node", clock=lambda: world.now, rate=1.0)
+
+    async def handle() -> None:
+        try:
+            await actor.create_future()
+        finally:
+            loops.append(asyncio.get_running_loop())
+
+    world.enter(actor)
+    task = asyncio.Task(handle(), loop=actor, eager_start=True)
+    world.enter(None)
+    assert not task.done()
+    world.close()
+    assert loops == [actor]
 
 
 def test_rng_output_is_pinned_and_streams_are_independent() -> None:
