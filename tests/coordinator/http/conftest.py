@@ -54,6 +54,7 @@ class FakeNode:
         self.is_ready = True
         self.follows_log = True
         self.is_damaged = False
+        self.is_at_served_level = True
         self.is_full = False
         self.with_room: set[str] = set()
         """Tenants that have less than their share while it is full."""
