@@ -17,7 +17,7 @@ import pytest
 import holdfast
 from kit.command import run
 from kit.terminal import Terminal
-from kit.waiting import WITHIN_SECONDS, block_until
+from kit.waiting import WITHIN_SECONDS, block_until, has_ended
 
 pytestmark = pytest.mark.slow
 
@@ -59,11 +59,6 @@ def wait_until_ready() -> int:
 def read_state(client) -> str:
     lock = client.read_lock("k")
     return "held" if lock.holders else "free" if lock.closed is None else lock.closed.by
-
-
-def is_running(pid: int) -> bool:
-    listed = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, check=False)
-    return listed.stdout.strip()[:1] not in (b"", b"Z")
 
 
 @pytest.mark.parametrize(
@@ -170,7 +165,7 @@ def test_suspended_leftover_process_is_killed_when_the_wait_ends(
     else:
         terminal.process.kill()
     assert terminal.wait() == exit_code
-    block_until(lambda: not is_running(int(Path("leftover").read_text())))
+    block_until(lambda: has_ended(int(Path("leftover").read_text())))
     assert read_state(client) != "done"
 
 
