@@ -37,6 +37,7 @@ def apply_edits(source: str, *edits: Edit) -> str:
 def import_program(source: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     """Run `source` as a module that is importable until the test ends."""
     module = ModuleType("page")
+    del module.__spec__  # Python 3.15 warns of an empty one when it formats a traceback
     monkeypatch.setitem(sys.modules, module.__name__, module)
     exec(compile(source, "page", "exec", dont_inherit=True), vars(module))  # noqa: S102 - our own page
     return module

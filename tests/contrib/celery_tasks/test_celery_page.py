@@ -67,6 +67,7 @@ def database(request, environment, monkeypatch):
 def run_program(source, **names):
     """Yield the program as a module. Celery's signals and shared tasks are global, so they are unregistered afterwards."""
     tasks, finalizers = ModuleType("celery_page"), set(_state._on_app_finalizers)
+    del tasks.__spec__  # Python 3.15 warns of an empty one when it formats a traceback
     vars(tasks).update(names)
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         patch.setitem(sys.modules, tasks.__name__, tasks)

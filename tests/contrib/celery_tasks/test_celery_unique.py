@@ -206,6 +206,7 @@ def stop_delivery(_connection: Any, _cursor: Any, statement: str, *_: Any) -> No
 def load_program(source: str) -> Iterator[ModuleType]:
     """Yield the program as a module. Celery's shared tasks are global, so they are unregistered afterwards."""
     program, finalizers = ModuleType("totals"), set(_state._on_app_finalizers)
+    del program.__spec__  # Python 3.15 warns of an empty one when it formats a traceback
     with (
         TemporaryDirectory() as folder,
         pytest.MonkeyPatch.context() as patch,
