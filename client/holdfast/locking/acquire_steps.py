@@ -32,7 +32,7 @@ from holdfast.sessions.lease import HoldTimeLimit
 from holdfast.sessions.self_waits import can_be_waited_for, raise_if_self_deadlock
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from holdfast.connection.requester import Requester
     from holdfast.grant import Grant
@@ -119,9 +119,11 @@ class AcquireSteps:
                 self.holds.warn_once(MISSING_VALUE_MESSAGE, key)
         is_holding = self.holds.is_holding(call.holder)
         if is_holding:
-            own = self.holds.list_holds_of_holder(call.keys, call.holder)
+            # Two shared locks may fit together, so only an exclusive call can be refused for a shared one.
+            is_exclusive = call.options.mode == "exclusive"
+            own = self.holds.list_holds_of_holder(call.keys, call.holder, with_shared=is_exclusive)
             raise_if_self_deadlock(own, call.keys, call.options, call.holder, self.settings)
-            if may_queue and any(can_be_waited_for(each, call.options) for each in own):
+            if may_queue and self._may_wait_for_own_lock(call, own):
                 # Under the holder's name, a cluster would refuse this wait as a deadlock.
                 self._unnamed_holders.add(call.holder)
                 return self._names.build_unused_name(call.holder, call.options.context)
@@ -131,6 +133,15 @@ class AcquireSteps:
             if oldest is not None:  # it may have such a name, under which deadlocks are detected
                 return oldest.caller_name
         return self._names.context_name_of(call.holder, call.options.context, keeps_name)
+
+    def _may_wait_for_own_lock(self, call: AcquireCall, own: Iterable[ClientHold]) -> bool:
+        """Return whether `call` can wait for one of the locks `own`, or for a shared lock of its holder."""
+        if not 0 < call.options.wait_seconds < math.inf:
+            return False
+        is_match = partial(can_be_waited_for, options=call.options)
+        return any(map(is_match, own)) or self.holds.has_shared_acquire(
+            call.keys, call.holder, is_match
+        )
 
     def is_known_to_store(self, hold: ClientHold, holder: object) -> bool:
         """Return whether the store knows `hold` as a lock of `holder`, and refuses a wait of that holder for it."""

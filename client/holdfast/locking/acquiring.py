@@ -229,6 +229,7 @@ def _try_to_enter(
     if held.reentries is None:
         held.reentries = Reentries(held.users, held.grant, detach_from_hold)
     held.reentries.add(call.user, grant)
+    held.session.note_user(held, call.user)
     held.is_unclean_on_error |= call.options.unclean_on_error
     if takeover is not None or held.enter_again(call.user, call.stop_body):
         return True

@@ -141,7 +141,7 @@ class AcquireRecord:
 
 
 class HoldSession(Protocol):
-    """The interface of `Session` for code that works with a held lock. The first ten members are thread-safe."""
+    """The interface of `Session` for code that works with a held lock. The first eleven members are thread-safe."""
 
     is_open: bool
 
@@ -156,6 +156,10 @@ class HoldSession(Protocol):
     @property
     def warn_once(self) -> Callable[[str, str], None]:
         """The function that logs a warning about a key once for each client (`HoldRegistry.warn_once`)."""
+
+    @property
+    def note_user(self) -> Callable[[ClientHold, object], None]:
+        """The function that indexes a further use of a lock (`HoldRegistry.note_user`)."""
 
     def is_healthy(self) -> bool:
         """Return whether the session is open, and its lease has neither expired nor come close to expiring."""

@@ -13,7 +13,7 @@ import asyncio
 import itertools
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.errors import LossCode
 from holdfast.options import AttemptOptions, BorrowingOptions
@@ -22,9 +22,10 @@ from holdfast.sessions import evidence
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.lost_locks import LostLocks
 from holdfast.sessions.ownership import is_in_context
+from holdfast.sessions.reentries import is_block
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from holdfast.options import LockOptions
 
@@ -44,6 +45,8 @@ class HoldRegistry:
 
     Most tasks and threads are in one `with` block at a time, so that block's lock is indexed only by its task or thread. This saves
     a tenth of a lock cycle's CPU time. Locks of nested blocks and of `acquire_lock` calls are also indexed by key.
+
+    A key can have thousands of shared holds. They have an index of their own, which a further shared call never walks.
     """
 
     def __init__(self) -> None:
@@ -51,8 +54,12 @@ class HoldRegistry:
         """The number that identifies this client in acquire records."""
         self._holds: dict[ClientHold, bool] = {}
         self._first_blocks: dict[object, ClientHold] = {}
-        # Several tasks can have shared holds of one key: by key, then by token.
         self.by_key: dict[str, dict[int, ClientHold]] = {}
+        """The exclusive holds, and those that transactions may keep: by key, then by token."""
+        self._shared: dict[object, dict[int, ClientHold]] = {}
+        """The shared holds, by key and by `(holder, key)`."""
+        self._shared_acquires: dict[tuple[object, str], dict[int, ClientHold]] = {}
+        """The shared holds that a call of `acquire()` has used, by `(holder, key)`."""
         self._by_holder: dict[object, dict[int, ClientHold]] = {}
         self.lost: Final = LostLocks()
         self.refused_keys: Final[deque[str]] = deque(maxlen=evidence.REFUSALS_MAX)
@@ -78,11 +85,27 @@ class HoldRegistry:
         self._holds[hold] = True
         if user is MANUAL or self._first_blocks.setdefault(hold.holder, hold) is not hold:
             self._add_to_indexes(hold)
+        if hold.response.mode == "shared":
+            self.note_user(hold, user)
+
+    def note_user(self, hold: ClientHold, user: object) -> None:
+        """Record that `user` enters `hold`. Unless it is a block, another task or thread may then release that lock."""
+        if hold.response.mode == "shared" and not is_block(user):
+            holder = hold.holder
+            for key in hold.response.keys:
+                _add_to_index(self._shared_acquires, (holder, key), hold)
+                if hold not in self._holds:  # it has ended meanwhile
+                    _remove_from_index(self._shared_acquires, (holder, key), hold)
 
     def _add_to_indexes(self, hold: ClientHold) -> None:
         _add_to_index(self._by_holder, hold.holder, hold)
+        is_shared = hold.response.mode == "shared"
         for key in hold.response.keys:
-            _add_to_index(self.by_key, key, hold)
+            if is_shared:
+                _add_to_index(self._shared, key, hold)
+                _add_to_index(self._shared, (hold.holder, key), hold)
+            if not is_shared or hold.kept is not None:
+                _add_to_index(self.by_key, key, hold)
 
     def index_by_key(self, hold: ClientHold) -> None:
         """Add `hold` to the index by key, so that a lock that stays held after its block exits can still be found."""
@@ -96,7 +119,7 @@ class HoldRegistry:
         """Make `hold` a lock of the task `caller`, whose `acquire()` has run in a temporary task, as under `asyncio.wait_for`."""
         hold.caller = caller
         _add_to_index(self._by_holder, caller, hold)
-        for key in hold.response.keys:  # not in `by_key`, which every reader of the key searches
+        for key in hold.response.keys:
             _add_to_index(self._by_holder, (caller, key), hold)
         if not hold.is_active:  # it was lost meanwhile
             self.unregister(hold)
@@ -140,7 +163,7 @@ class HoldRegistry:
         """Return a lock on `key`, whoever holds it."""
         holds = [*self._first_blocks.copy().values(), *self.by_key.get(key, {}).copy().values()]
         found = [hold for hold in holds if key in hold.response.keys]
-        return found[0] if found else None
+        return found[0] if found else _find_first(self._shared.get(key))
 
     def unregister(self, hold: ClientHold) -> bool:
         """Unregister a hold and return whether it was registered."""
@@ -154,6 +177,11 @@ class HoldRegistry:
             for key in hold.response.keys:
                 _remove_from_index(self.by_key, key, hold)
             _remove_from_index(self._by_holder, holder, hold)
+        if hold.response.mode == "shared":
+            for key in hold.response.keys:
+                _remove_from_index(self._shared, key, hold)
+                _remove_from_index(self._shared, (holder, key), hold)
+                _remove_from_index(self._shared_acquires, (holder, key), hold)
         if hold.caller is not holder:
             _remove_from_index(self._by_holder, hold.caller, hold)
             for key in hold.response.keys:
@@ -173,10 +201,11 @@ class HoldRegistry:
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> ClientHold | None:
         """Return a lock that `holder` already holds on all of `keys` in the mode that `options` requests, or None."""
-        for hold in self._valid_holds_of_caller(keys[0], holder):
-            if _may_reenter(hold, options) and set(keys) <= set(hold.response.keys):
-                return hold
-        return None
+
+        def is_match(hold: ClientHold) -> bool:
+            return _may_reenter(hold, options) and set(keys) <= set(hold.response.keys)
+
+        return self._find_hold_of_caller(keys[0], holder, is_match)
 
     def list_read_holds(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
@@ -191,15 +220,12 @@ class HoldRegistry:
         """Return a shared lock of the task `caller` that a reader of `keys` could enter now, or None."""
         if not self.is_holding(caller):
             return None
-        for hold in self._list_holds_of_caller(keys[0], caller):
-            if hold.admits_reader_of(keys):
-                return hold
-        return None
+        return self._find_hold_of_caller(keys[0], caller, lambda it: it.admits_reader_of(keys))
 
     def find_oldest_hold(self, holder: object) -> ClientHold | None:
         """Return the oldest lock that was acquired on the task or thread `holder`, or None."""
-        found = [self._first_blocks.get(holder), *self._by_holder.get(holder, {}).copy().values()]
-        own = [each for each in found if each is not None and each.holder is holder]
+        indexed = _find_first(self._by_holder.get(holder), lambda it: it.holder is holder)
+        own = [each for each in (self._first_blocks.get(holder), indexed) if each is not None]
         return min(own, key=lambda each: each.token, default=None)
 
     def list_reads_on_loop(
@@ -213,10 +239,14 @@ class HoldRegistry:
 
     def is_nested_reader(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> bool:
         """Return whether a call is a reader that might queue behind a writer which waits for `holder`."""
-        return bool(
-            self.list_read_holds(keys, options, holder)
-            or self.list_reads_on_loop(keys, options, holder)
-        )
+        if not (options.is_reader and self.is_holding(holder)):
+            return False
+        for key in keys:
+            for group in self._list_groups_of_caller(key, holder):
+                # The newest hold is the one that its context lists first.
+                if _find_first(group, lambda it: _may_reenter(it, options), reversed):
+                    return True
+        return bool(self.list_reads_on_loop(keys, options, holder))
 
     def list_kept_holds(self, keys: Sequence[str]) -> list[ClientHold]:
         """Return the holds on any of `keys` that transactions may keep."""
@@ -245,25 +275,59 @@ class HoldRegistry:
             and _may_borrow(hold, options, holder)
         }
 
-    def list_holds_of_holder(self, keys: tuple[str, ...], holder: object) -> dict[ClientHold, str]:
+    def list_holds_of_holder(
+        self, keys: tuple[str, ...], holder: object, *, with_shared: bool = True
+    ) -> dict[ClientHold, str]:
         """Return the locks on any of `keys` that `holder` has acquired itself, or uses in a block, each with the first such key."""
         found: dict[ClientHold, str] = {}
         for key in keys:
-            for hold in self._valid_holds_of_caller(key, holder):
+            for hold in self._valid_holds_of_caller(key, holder, with_shared=with_shared):
                 if hold.holder is holder or hold.has_running_block:
                     found.setdefault(hold, key)
         return found
 
-    def _valid_holds_of_caller(self, key: str, holder: object) -> list[ClientHold]:
-        return [it for it in self._list_holds_of_caller(key, holder) if it.remaining() > 0.0]
+    def has_shared_acquire(
+        self, keys: tuple[str, ...], holder: object, is_match: Callable[[ClientHold], bool]
+    ) -> bool:
+        """Return whether `holder` has a matching shared lock on any of `keys`, which a call of `acquire()` has used."""
+        return any(
+            [_find_first(self._shared_acquires.get((holder, key)), is_match) for key in keys]
+        )  # noqa: C419 - closing a generator could swallow Ctrl-C
 
-    def _list_holds_of_caller(self, key: str, holder: object) -> list[ClientHold]:
+    def _valid_holds_of_caller(
+        self, key: str, holder: object, *, with_shared: bool = True
+    ) -> list[ClientHold]:
         """Return the locks of `holder` on `key`. Those of a task include the ones that `give_to_caller` has given to it."""
-        found = list(self.by_key.get(key, {}).values())
+        found: list[ClientHold] = []
+        for group in self._list_groups_of_caller(key, holder):
+            # A key is held in one mode at a time, so one valid hold shows the mode of all.
+            first = _find_first(group)
+            if first is not None and (with_shared or first.response.mode != "shared"):
+                found += [each for each in list(group.values()) if each.remaining() > 0.0]
+        return found
+
+    def _find_hold_of_caller(
+        self, key: str, holder: object, is_match: Callable[[ClientHold], bool]
+    ) -> ClientHold | None:
+        """Return the first match among `_valid_holds_of_caller`, without looking at the rest."""
+        for group in self._list_groups_of_caller(key, holder):
+            if found := _find_first(group, is_match):
+                return found
+        return None
+
+    def _list_groups_of_caller(self, key: str, holder: object) -> list[dict[int, ClientHold]]:
+        groups = [
+            {hold.token: hold}
+            for hold in list(self.by_key.get(key, {}).values())
+            if hold.holder is holder and hold.response.mode != "shared"
+        ]
+        if shared := self._shared.get((holder, key)):
+            groups.append(shared)
         if (first := self._first_blocks.get(holder)) is not None and key in first.response.keys:
-            found.append(first)
-        own = [each for each in found if each.holder is holder]
-        return own + list(self._by_holder.get((holder, key), {}).values())
+            groups.append({first.token: first})
+        if given := self._by_holder.get((holder, key)):
+            groups.append(given)
+        return groups
 
 
 def list_registries() -> list[HoldRegistry]:
@@ -312,6 +376,26 @@ def _may_borrow(hold: ClientHold, options: LockOptions, holder: object) -> bool:
         if options.owners and not hold.is_attempt:
             return False
     return hold.is_only_kept and hold.holder is holder and is_in_context(hold)
+
+
+def _find_first(
+    group: dict[int, ClientHold] | None,
+    is_match: Callable[[ClientHold], bool] = bool,
+    order: Callable[[Any], Iterator[ClientHold]] = iter,
+) -> ClientHold | None:
+    """Return the oldest valid and matching hold of an index's `group`. The group is copied only if its first hold will not do."""
+    if not group:
+        return None
+    try:
+        first = next(order(group.values()), None)
+    except RuntimeError:  # another thread has changed the group between the two calls
+        first = None
+    if first is not None and first.remaining() > 0.0 and is_match(first):
+        return first
+    for hold in order(list(group.values())):
+        if hold.remaining() > 0.0 and is_match(hold):
+            return hold
+    return None
 
 
 def _add_to_index[K](index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHold) -> None:

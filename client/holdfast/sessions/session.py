@@ -112,6 +112,7 @@ class Session:
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.warn: Final = requester.warnings.warn
         self.warn_once: Final = registry.warn_once
+        self.note_user: Final = registry.note_user
         self.requester: Requester = requester
         self._now = requester.clock.now
         self.request_timeout: float = request_timeout
