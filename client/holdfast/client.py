@@ -170,7 +170,8 @@ class AsyncClient(ClusterCalls):
     def _start_core(self, *, is_lazy: bool) -> None:
         self._cores = ClientCores(self._settings, self._ports, self._make_grant, is_lazy=is_lazy)
         self._core = self._cores.first
-        # If the client is dropped without `aclose`, its locks must not be renewed for ever.
+        self._cores.holds.find_owner = weakref.ref(self)
+        # If the client is dropped without `aclose`, its sessions must not be renewed for ever.
         self._finalizer = weakref.finalize(self, self._cores.close_after_gc)
         self._finalizer.atexit = False
 

@@ -54,7 +54,6 @@ class LockEntry:
         "__weakref__",
         "block_caller",
         "cancelling_before",
-        "client",
         "driver",
         "has_cancelled",
         "hold",
@@ -66,8 +65,6 @@ class LockEntry:
     hold: ClientHold
     driver: Any
     """The driver of a blocking client."""
-    client: object
-    """An asynchronous client, which must not be garbage-collected while the lock is held."""
     task: asyncio.Task[object]
     cancelling_before: int
 
@@ -322,7 +319,7 @@ class Lock[G: Grant](SharableLock):
         task = core.loop.bind_and_get_task()
         if task is None:
             raise RuntimeError("a lock is entered in a task")
-        entry.task, entry.client = task, self._client
+        entry.task = task
         if not core.requester.admission.places.has_room():
             await core.acquirer.wait_for_free_place(options.wait_seconds)
         entry.hold = await core.acquirer.acquire(

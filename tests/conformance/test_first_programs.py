@@ -57,12 +57,15 @@ async def test_lock_of_acquire_lock_keeps_its_client_until_the_release(
     await until(lambda: kept[0]() is None)
 
 
-async def test_dropped_lock_object_is_released_with_its_client_and_logged(
-    connect_sync, is_free, key, caplog
-):
-    connect_sync().lock(key).acquire()
-    await is_free(key)
-    assert f"garbage-collected while it held {key!r}" in caplog.text
+async def test_grant_of_a_dropped_lock_object_keeps_its_client_alive(connect_sync, hf, key):
+    client = connect_sync()
+    grant, kept = client.lock(key).acquire(), weakref.ref(client)
+    del client
+    gc.collect()
+
+    assert hf.acquire_lock(key) is False
+    assert kept().release_lock(grant)
+    await until(lambda: kept() is None)
 
 
 async def test_finally_of_a_refused_task_does_not_release_the_winners_lock(hf, key):

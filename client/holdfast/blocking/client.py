@@ -499,8 +499,9 @@ class Client(BlockingClusterCalls):
         with self._starting:
             if self._loop_thread_if_running() is None and not self._is_closed:
                 thread = start_loop_thread(self._settings, self._ports())
-                # If the client is dropped without `close`, its locks must not be renewed for ever.
-                finalizer = weakref.finalize(self, _stop_after_gc, thread)
+                thread.core.holds.find_owner = weakref.ref(self)
+                # If the client is dropped without `close`, its sessions must not be renewed for ever.
+                finalizer = weakref.finalize(self, thread.begin_stop)
                 finalizer.atexit = False
                 # A signal handler may have started a thread or closed the client in the meantime.
                 if self._loop_thread_if_running() is None and not self._is_closed:
@@ -534,8 +535,3 @@ class Client(BlockingClusterCalls):
         self._thread = None
         self._starting = threading.RLock()
         self._local = threading.local()
-
-
-def _stop_after_gc(thread: LoopThread) -> None:
-    thread.core.sessions.is_collected = True
-    thread.begin_stop()

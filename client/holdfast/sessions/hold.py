@@ -294,7 +294,7 @@ class ClientHold(Handover):
         self.report_at: float | None = None
         """The time at which to log that the lock is still held, after a `release_lock` that may have been its holder's."""
         self.client: object = None
-        """A reference that keeps the client of an `acquire_lock` hold from being garbage-collected."""
+        """A reference that keeps the client from being garbage-collected until the lock is released or lost."""
         self.request_id: int = 0
         self.token: int = 0
         self.grant: object = None

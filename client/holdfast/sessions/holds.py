@@ -52,6 +52,8 @@ class HoldRegistry:
     def __init__(self) -> None:
         self.client: Final = next(_client_ids)
         """The number that identifies this client in acquire records."""
+        self.find_owner: Callable[[], object] = lambda: None
+        """A weak reference to the application's client. Each registered hold has a strong one."""
         self._holds: dict[ClientHold, bool] = {}
         self._first_blocks: dict[object, ClientHold] = {}
         self.by_key: dict[str, dict[int, ClientHold]] = {}
@@ -82,6 +84,7 @@ class HoldRegistry:
         """Register a newly granted lock. `user` is the block that acquired it, or `MANUAL` for `acquire_lock`. Idempotent."""
         if hold in self._holds:
             return
+        hold.client = self.find_owner()
         self._holds[hold] = True
         if user is MANUAL or self._first_blocks.setdefault(hold.holder, hold) is not hold:
             self._add_to_indexes(hold)
@@ -290,9 +293,8 @@ class HoldRegistry:
         self, keys: tuple[str, ...], holder: object, is_match: Callable[[ClientHold], bool]
     ) -> bool:
         """Return whether `holder` has a matching shared lock on any of `keys`, which a call of `acquire()` has used."""
-        return any(
-            [_find_first(self._shared_acquires.get((holder, key)), is_match) for key in keys]
-        )  # noqa: C419 - closing a generator could swallow Ctrl-C
+        found = [_find_first(self._shared_acquires.get((holder, key)), is_match) for key in keys]
+        return any(found)
 
     def _valid_holds_of_caller(
         self, key: str, holder: object, *, with_shared: bool = True

@@ -2,8 +2,7 @@
 
 * The first acquire opens the shared session. Concurrent acquires await the same opening, even if the first is cancelled.
 * When an event loop ends, the sessions and their open requests resume on the next one.
-* Sessions do not keep their client alive. A garbage-collected client closes them; otherwise its locks would be renewed for
-  ever. A lock taken with `acquire_lock` does keep its client alive, because that call returns no lock object to hold on to.
+* A held lock keeps its client alive, because its holder may still work. Sessions do not: a garbage-collected client closes them.
 """
 
 from __future__ import annotations
@@ -71,7 +70,6 @@ class SessionPool:
         """The thread that closes a blocking client. The other threads keep running."""
         self.closing_caller: object = None
         """The task or thread that has called `close` of a blocking client."""
-        self.is_collected: bool = False
         self.last_opening_failure: str = ""
         """Why the latest try to open a session has failed, for a call that cannot wait for the opening to end."""
         self.has_private_loop: bool = False
@@ -369,27 +367,19 @@ class SessionPool:
         """
         running = set(threading.enumerate())
         has_failed = self.has_failed or terminated.is_set()
-        kept, released, in_transactions = [], [], []
+        kept, in_transactions = [], []
         for hold in lost:
             if hold.list_transaction_uses():
                 in_transactions.append(hold)
             elif hold.users and self._is_at_work(hold, running):
                 kept.append(hold)
-            elif hold.users:
-                released.append(hold)
-                if hold.outcome is None and (has_failed or not hold.is_manual):
-                    hold.mark_failed()
+            elif hold.users and hold.outcome is None and (has_failed or not hold.is_manual):
+                hold.mark_failed()
         if kept:
             log.warning(
                 "the client was closed while %s still runs and holds %s: left to expire, because its work cannot be stopped",
                 describe_holder(kept[0].caller),
                 describe_grants(kept),
-            )
-        if self.is_collected and released:
-            log.warning(
-                "a client was garbage-collected while it held %s, so other workers may take that now; "
-                "keep the client in a variable for as long as its locks are needed",
-                describe_grants(released),
             )
         return kept + in_transactions
 
@@ -401,7 +391,7 @@ class SessionPool:
         is_running = (
             isinstance(task, asyncio.Task) and not task.done() and task.get_loop().is_running()
         )
-        if is_running and not self.is_collected:
+        if is_running:
             return hold.is_attempt or task is not self.closing_caller
         thread = getattr(hold.holder, "thread", None)
         return thread in running and (hold.is_attempt or thread is not self.closing_thread)

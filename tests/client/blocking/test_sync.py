@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import signal
 import subprocess
 import sys
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -86,7 +88,7 @@ def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
     books = HoldRegistry()
 
     class Hold:
-        response, holder = SimpleNamespace(keys=("k",)), threading.Thread()
+        response, holder = SimpleNamespace(mode="exclusive", keys=("k",)), threading.Thread()
 
         def __init__(self, token: int) -> None:
             self.token = token
@@ -294,16 +296,21 @@ def test_running_thread_keeps_its_locks_when_client_is_closed(
     assert "still runs and holds 'plain'" in caplog.text
 
 
-def test_garbage_collected_client_releases_the_lock_of_a_dropped_lock_object(
-    threaded_cluster: Any,
-) -> None:
-    hf = holdfast.connect_sync(threaded_cluster.urls)
-    hf.lock("k").acquire()
-    thread = hf._ensure_loop_thread()._thread
+def test_dropped_client_lives_until_its_lock_is_lost_and_still_reports_the_loss() -> None:
+    is_reported = threading.Event()
+    hf = holdfast.connect_sync("memory://dropped-client", ttl=1)
+    grant = hf.lock("k", on_lost=lambda _: is_reported.set()).acquire()
+    thread, kept = hf._ensure_loop_thread()._thread, weakref.ref(hf)
     del hf
+    gc.collect()
+    assert kept() is not None
+
+    with holdfast.connect_sync("memory://dropped-client") as operator:
+        operator.force_release("k", reason="a test", operator="tests")
+        assert is_reported.wait(50)
     thread.join(50)
+    assert grant.is_lost
     assert not thread.is_alive()
-    assert threaded_cluster.holds == {}
 
 
 def test_call_from_clients_own_event_loop_raises_instead_of_deadlocking(hf: Any) -> None:
