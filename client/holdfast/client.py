@@ -42,6 +42,8 @@ from holdfast.options import (
     document_lock_options,
     lock_options,
     manual_lock_options,
+    semaphore_keywords,
+    shared_keywords,
 )
 from holdfast.runtime import forks
 from holdfast.runtime.durations import Duration
@@ -276,7 +278,7 @@ class AsyncClient(ClusterCalls):
         Raises:
             ValueError: An argument is invalid.
         """
-        return self._create_lock(keys, {**keywords, "mode": "shared", "limit": None})
+        return self._create_lock(keys, shared_keywords(keywords))
 
     def semaphore(
         self, key: str, limit: int, **keywords: Unpack[HoldKeywords]
@@ -296,9 +298,9 @@ class AsyncClient(ClusterCalls):
 
         Raises:
             ValueError: An argument is invalid.
-            TypeError: `limit` is not a number, such as the text of an environment variable.
+            TypeError: `limit` is not a number, such as None or the text of an environment variable.
         """
-        return self._create_lock(key, {**keywords, "mode": "shared", "limit": limit})
+        return self._create_lock(key, semaphore_keywords(keywords, limit))
 
     def election(self, name: str) -> Election:
         """Create a handle for a leader election.

@@ -10,14 +10,15 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, Protocol, Unpack
+from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack
 
 from holdfast.errors import Refused, Unreachable
 from holdfast.grant import hold_of
+from holdfast.options import campaign_keywords
 from holdfast.results.records import Restarted
 from holdfast.runtime.iterators import ResumableIterator
 from holdfast.runtime.logs import log
-from holdfast.runtime.mistakes import AlwaysTrue, detect_unawaited_calls, refuse_plain_with
+from holdfast.runtime.mistakes import NotACondition, detect_unawaited_calls, refuse_plain_with
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -64,7 +65,7 @@ CAMPAIGN_REMEDY: Final = "it elects nobody until the block of `election.campaign
 LEADERSHIP_REMEDY: Final = "test its `is_leader`"
 
 
-class Election(AlwaysTrue):
+class Election(NotACondition):
     """A leader election on one key, created by `AsyncClient.election`."""
 
     _truth_remedy = CAMPAIGN_REMEDY
@@ -82,8 +83,8 @@ class Election(AlwaysTrue):
         Returns:
             A context manager that yields the leadership once the caller is elected, and raises the same errors as a lock.
         """
-        keywords.setdefault("wait", None)
-        return Campaign(self._client, self._client.lock(self._name, **keywords))
+        options: Any = campaign_keywords(keywords)
+        return Campaign(self._client, self._client.lock(self._name, **options))
 
     def observe(self) -> AsyncIterator[Leader | None]:
         """Follow the leader of the election indefinitely.
@@ -207,7 +208,7 @@ class ObservedLeader:
             self.leader = None
 
 
-class Campaign(AlwaysTrue):
+class Campaign(NotACondition):
     """An asynchronous context manager that waits for leadership and resigns on exit. `Election.campaign` creates it."""
 
     _truth_remedy = CAMPAIGN_REMEDY
@@ -231,7 +232,7 @@ class Campaign(AlwaysTrue):
 
 
 @detect_unawaited_calls
-class Leadership(AlwaysTrue):
+class Leadership(NotACondition):
     """The current task's term as leader of an election.
 
     Attributes:

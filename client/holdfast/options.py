@@ -22,7 +22,7 @@ from holdfast.runtime.values import hashable_dataclass
 from holdfast.sessions.hold import NO_HOOKS, ClientHold, Hooks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from holdfast.grant import Grant
 
@@ -277,6 +277,39 @@ def lock_options(
         raise TypeError(
             f"a lock has no option {unknown!r}; its options are {', '.join(_OPTION_NAMES)}{hint}"
         ) from None
+
+
+def shared_keywords(keywords: HoldKeywords) -> LockKeywords:
+    """Return the lock options of `shared`. Raise `TypeError` for a `mode` or a `limit` that it would ignore."""
+    return _fix_mode_and_limit("shared", keywords, "shared", None)
+
+
+def semaphore_keywords(keywords: HoldKeywords, limit: int | None) -> LockKeywords:
+    """Return the lock options of `semaphore`. Raise `TypeError` if it has no limit, or another `mode`."""
+    if limit is None:
+        raise TypeError(
+            "a semaphore needs a limit, not None, with which it would admit everybody; pass the number of permits, "
+            "or use shared(key) for any number of holders"
+        )
+    return _fix_mode_and_limit("semaphore", keywords, "shared", limit)
+
+
+def campaign_keywords(keywords: HoldKeywords) -> LockKeywords:
+    """Return the lock options of `campaign`. Raise `TypeError` for a `mode` that would elect several leaders."""
+    return {"wait": None, **_fix_mode_and_limit("campaign", keywords, "exclusive", None)}
+
+
+def _fix_mode_and_limit(
+    call: str, keywords: HoldKeywords, mode: Mode, limit: int | None
+) -> LockKeywords:
+    given: Mapping[str, object] = keywords
+    for name, fixed in (("mode", mode), ("limit", limit)):
+        if given.get(name, fixed) != fixed:
+            raise TypeError(
+                f"{call} takes no {name}={given[name]!r}; use lock(key) for one holder, semaphore(key, limit) for a "
+                "limited number, or shared(key) for any number"
+            )
+    return {**keywords, "mode": mode, "limit": limit}
 
 
 def option_values(options: LockOptions) -> list[Any]:

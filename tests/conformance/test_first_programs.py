@@ -125,16 +125,16 @@ async def test_task_waits_on_a_thread_for_the_lock_of_another_task(hf, key, queu
     assert await waiting
 
 
-async def test_truth_of_an_unawaited_call_raises_and_that_of_a_lock_warns(clients, hf, key):
+async def test_truth_of_an_unawaited_call_or_of_a_lock_raises(clients, hf, key):
     client = clients()
     for call in (client.acquire_lock, client.release_lock, client.is_locked, client.read_lock):
         with pytest.raises(TypeError, match=rf"{call.__name__}\(\) was not awaited"):
             bool(call(key))
     for make in (hf.lock, client.lock, hf.locked, client.locked, hf.read_lock):
-        with pytest.warns(RuntimeWarning, match="always true.*(acquire_lock|is_locked)"):
-            assert make(key)
-    with pytest.warns(RuntimeWarning, match="always true.*is_locked"):
-        assert await client.read_lock(key)
+        with pytest.raises(TypeError, match=r"not a condition.*(acquire_lock|is_locked)"):
+            bool(make(key))
+    with pytest.raises(TypeError, match=r"not a condition.*is_locked"):
+        bool(await client.read_lock(key))
 
 
 async def test_is_locked_tells_whether_anybody_holds_the_key(clients, hf, key):

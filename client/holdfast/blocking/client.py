@@ -49,6 +49,8 @@ from holdfast.options import (
     document_lock_options,
     lock_options,
     manual_lock_options,
+    semaphore_keywords,
+    shared_keywords,
 )
 from holdfast.runtime import forks
 from holdfast.runtime.background import find_running_task
@@ -207,14 +209,14 @@ class Client(BlockingClusterCalls):
         self, keys: str | Sequence[str], **keywords: Unpack[HoldKeywords]
     ) -> BlockingLock[SharedGrant]:
         """Create a shared (read) lock, which admits any number of readers and no exclusive holder."""
-        return self._create_lock(keys, {**keywords, "mode": "shared", "limit": None})
+        return self._create_lock(keys, shared_keywords(keywords))
 
     @share_docstring(AsyncClient.semaphore)
     def semaphore(
         self, key: str, limit: int, **keywords: Unpack[HoldKeywords]
     ) -> BlockingLock[SharedGrant]:
         """Create a lock that holds one permit of a counting semaphore."""
-        return self._create_lock(key, {**keywords, "mode": "shared", "limit": limit})
+        return self._create_lock(key, semaphore_keywords(keywords, limit))
 
     @share_docstring(AsyncClient.election)
     def election(self, name: str) -> BlockingElection:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, Unpack
+from typing import TYPE_CHECKING, Any, Protocol, Unpack
 
 from holdfast.blocking.iterating import BlockingIterator, check_timeout
 from holdfast.election import (
@@ -14,9 +14,10 @@ from holdfast.election import (
     find_newest_user,
 )
 from holdfast.grant import hold_of
+from holdfast.options import campaign_keywords
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
-from holdfast.runtime.mistakes import AlwaysTrue
+from holdfast.runtime.mistakes import NotACondition
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,7 +42,7 @@ def _loop_thread_of(client: ElectionClient) -> LoopThread:
 
 
 @share_docstring(Election)
-class BlockingElection(AlwaysTrue):
+class BlockingElection(NotACondition):
     """A leader election on one key, created by `Client.election`."""
 
     _truth_remedy = CAMPAIGN_REMEDY
@@ -56,8 +57,8 @@ class BlockingElection(AlwaysTrue):
 
         A thread cannot be cancelled when leadership is lost, so the block must check `is_leader` or pass `on_lost`.
         """
-        keywords.setdefault("wait", None)
-        return BlockingCampaign(self._client, self._client.lock(self._name, **keywords))
+        options: Any = campaign_keywords(keywords)
+        return BlockingCampaign(self._client, self._client.lock(self._name, **options))
 
     @share_docstring(Election.observe)
     def observe(self, *, timeout: Duration | None = None) -> Iterator[Leader | None]:
@@ -76,7 +77,7 @@ class BlockingElection(AlwaysTrue):
         )
 
 
-class BlockingCampaign(AlwaysTrue):
+class BlockingCampaign(NotACondition):
     """A context manager that waits for leadership on entry and resigns on exit."""
 
     _truth_remedy = CAMPAIGN_REMEDY
@@ -93,7 +94,7 @@ class BlockingCampaign(AlwaysTrue):
 
 
 @share_docstring(Leadership)
-class BlockingLeadership(AlwaysTrue):
+class BlockingLeadership(NotACondition):
     """The current thread's term as leader of an election."""
 
     _truth_remedy = LEADERSHIP_REMEDY

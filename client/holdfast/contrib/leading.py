@@ -22,7 +22,7 @@ from holdfast.grant import hold_of
 from holdfast.locking.flows import refuse_unstarted_work
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.logs import log
-from holdfast.runtime.mistakes import AlwaysTrue, detect_unawaited_calls
+from holdfast.runtime.mistakes import NotACondition, detect_unawaited_calls
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -210,7 +210,7 @@ class _Term:
 
 
 @detect_unawaited_calls
-class Leadership(AlwaysTrue):
+class Leadership(NotACondition):
     """The leadership status of this process.
 
     The status can change at any time; use the grant's fence to protect writes.

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
-from holdfast.runtime.mistakes import AlwaysTrue
+from holdfast.runtime.mistakes import NotACondition
 from holdfast.runtime.values import hashable_dataclass
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ class Waiter:
 
 
 @dataclass(frozen=True, slots=True)
-class LockInfo(AlwaysTrue):
+class LockInfo(NotACondition):
     """The state of one key. The key is free if it has no holders or waiters and `closed` is None.
 
     Attributes:

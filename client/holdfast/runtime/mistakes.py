@@ -3,7 +3,8 @@
     if hf.acquire_lock(key):    # without `await`: a coroutine, which is true although nothing was requested
     if hf.lock(key):            # a lock that was never entered, which is true as well
 
-The first raises. The second warns only when the lock is discarded unused, because `if lock:` also tests an optional lock.
+Both raise `TypeError`. So does `if lock:` for an optional lock, which looks the same. False would be no answer, because
+`with lock or nullcontext():` would then run without the lock.
 """
 
 from __future__ import annotations
@@ -41,42 +42,34 @@ def refuse_plain_with(what: str) -> NoReturn:
     )
 
 
-class AlwaysTrue:
-    """A base class whose instances warn when used as a condition, as in `if lock:`. `_truth_remedy` has the warning's advice."""
+class NotACondition:
+    """A base class whose instances raise `TypeError` when used as a condition, as in `if lock:`. `_truth_remedy` has the advice."""
 
     __slots__ = ()
 
     _truth_remedy: ClassVar[str]
 
     def __bool__(self) -> bool:
-        warn_at_caller(
-            f"a {type(self).__name__} is always true: {self._truth_remedy}. To test an optional one, write `is not None`"
+        raise TypeError(
+            f"a {type(self).__name__} is not a condition: {self._truth_remedy}. To test an optional one, write `is not None`"
         )
-        return True
 
 
-class ActsWhenUsed(AlwaysTrue):
-    """A base class for locks and decorators that reports an unused instance, if the program has treated it as acquired.
+class ActsWhenUsed(NotACondition):
+    """A base class for locks and decorators that logs a statement that drops one, such as `hf.lock(key)` on a line of its own.
 
-    The evidence is a truth test, or a statement that drops the instance, such as `hf.lock(key)` on a line of its own.
+    Only a finalizer sees that mistake, and a finalizer cannot raise.
     """
 
     _is_used = False
-    _is_tested = False
     _has_logged: ClassVar[bool] = False
-
-    def __bool__(self) -> bool:
-        self._is_tested = True
-        return True
 
     def __del__(self) -> None:
         if self._is_used or sys.is_finalizing():
             return
         frame = getattr(inspect.currentframe(), "f_back", None)
         is_dropped = frame and dis.opname[frame.f_code.co_code[frame.f_lasti]] == "POP_TOP"
-        if self._is_tested:
-            super().__bool__()
-        elif is_dropped and not self._has_logged:
+        if is_dropped and not self._has_logged:
             type(self)._has_logged = True  # noqa: SLF001 - its own class
             log.warning(
                 "a %s was created and never used: %s. This is logged once",
@@ -86,7 +79,7 @@ class ActsWhenUsed(AlwaysTrue):
 
 
 class LockDecorator(ActsWhenUsed):
-    """The decorator that `locked` and `once` return. It warns if it is mistaken for an acquire."""
+    """The decorator that `locked` and `once` return. It raises if it is mistaken for an acquire."""
 
     _truth_remedy = (
         "`locked` and `once` act only as decorators of a function; to acquire a lock call acquire_lock(key), "

@@ -128,14 +128,14 @@ class TestUnawaitedCalls:
             hf.locked("k")(lambda: charge())()  # noqa: PLW0108 - it hides the `async def`
 
 
-class TestObjectsThatAreAlwaysTrue:
-    def test_truth_test_warns_at_the_programs_line(self, hf):
+class TestObjectsThatAreNotConditions:
+    def test_truth_of_an_election_or_a_leadership_is_refused(self, hf):
         election = hf.election("leader")
         with election.campaign() as leadership:
+            assert leadership.is_leader
             for each in (election, election.campaign(), leadership, Leadership()):
-                with pytest.warns(RuntimeWarning, match="always true") as warned:
-                    assert each
-                assert warned[0].filename == __file__
+                with pytest.raises(TypeError, match="not a condition"):
+                    bool(each)
 
     def test_optional_page_can_be_tested_silently(self, hf, recwarn):
         assert all(
@@ -149,15 +149,10 @@ class TestObjectsThatAreAlwaysTrue:
         )
         assert not recwarn.list
 
-    def test_lock_that_is_only_tested_warns_at_the_programs_line(self, hf):
-        def keep_and_test(make):
-            is_acquired = make("k")
-            return "ran" if is_acquired else "skipped"
-
+    def test_truth_of_a_lock_or_a_decorator_is_refused_with_the_remedies(self, hf):
         for make in (hf.lock, hf.shared, lambda key: hf.semaphore(key, 2), hf.locked, hf.once):
-            with pytest.warns(RuntimeWarning, match="always true") as warned:
-                assert (bool(make("k")), keep_and_test(make)) == (True, "ran")
-            assert [each.filename for each in warned] == [__file__] * 2
+            with pytest.raises(TypeError, match=r"acquire_lock.*is not None"):
+                bool(make("k"))
 
     @pytest.mark.parametrize(("call", "kind"), [("lock", BlockingLock), ("locked", LockDecorator)])
     def test_statement_that_drops_a_lock_is_logged_once(self, hf, call, kind, caplog, monkeypatch):
@@ -172,9 +167,9 @@ class TestObjectsThatAreAlwaysTrue:
     def test_optional_lock_and_lock_on_a_path_not_taken_are_silent(self, hf, caplog, monkeypatch):
         def work(lock, decorator):
             spare = hf.lock("spare"), hf.locked("spare")
-            if lock:
+            if lock is not None:
                 with lock:
-                    return decorator(lambda: 1)() if decorator else spare
+                    return decorator(lambda: 1)() if decorator is not None else spare
             return None
 
         for kind in (BlockingLock, LockDecorator):
@@ -185,6 +180,27 @@ class TestObjectsThatAreAlwaysTrue:
             locks.setdefault("k", hf.lock("k"))
         locks.clear()
         assert caplog.text == ""
+
+
+class TestNumberOfHolders:
+    @pytest.mark.parametrize("connected", ["hf", "client"])
+    def test_call_that_would_admit_more_holders_than_it_says_is_refused(
+        self, hf, client, connected
+    ):
+        either = {"hf": hf, "client": client}[connected]
+        for mistake in (
+            lambda: either.semaphore("k", None),
+            lambda: either.semaphore("k", 2, mode="exclusive"),
+            lambda: either.shared("k", limit=2),
+            lambda: either.shared("k", mode="exclusive"),
+            lambda: either.election("k").campaign(mode="shared"),
+        ):
+            with pytest.raises(TypeError, match=r"shared\(key\) for any number"):
+                mistake()
+
+    def test_readers_may_state_that_they_have_no_limit(self, hf):
+        with hf.lock("k", mode="shared", limit=None), hf.shared("k", mode="shared", limit=None):
+            assert len(hf.read_lock("k").holders) == 2
 
 
 class TestCallers:
@@ -280,8 +296,8 @@ class TestCallers:
             assert (hf.acquire_lock("k"), hf.release_lock("k")) == (False, False)
         assert "has run without the lock" in caplog.text
 
-    @pytest.mark.parametrize("value", [None, object()], ids=["None", "object"])
-    def test_key_from_a_missing_value_is_logged_once(self, hf, caplog, value):
+    def test_key_from_none_is_logged_once(self, hf, caplog):
+        value = None
         correct = ("customers/Nonesuch", "tokens/x7None", "firmware at 0x8000")
         for key in (*correct, f"payments/{value}", f"order_{value}"):
             with hf.lock(key):
