@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.grant import Grant, hold_of
-from holdfast.keys.key_validation import describe_keys, to_key_tuple
+from holdfast.keys.key_validation import check_encodable, describe_keys, to_key_tuple
 from holdfast.runtime.durations import Duration, to_seconds
-from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import detect_unawaited_calls
 
 if TYPE_CHECKING:
@@ -49,9 +48,9 @@ def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str
     """Return the keys that `key` selects, or None for all keys of the hold."""
     if key is None:
         if len(grant.keys) > 1:
-            log.warning(
-                "complete() is ambiguous and marks all of %s as done; pass key= to name the keys whose work is done",
-                describe_keys(grant.keys),
+            raise TypeError(
+                f"complete() needs key=, because the lock has several keys ({describe_keys(grant.keys)}), and nobody can "
+                "acquire a completed key; name those whose work is done, or pass key=grant.keys for all"
             )
         return None
     keys = list(dict.fromkeys(to_key_tuple(key)))
@@ -114,12 +113,12 @@ class AsyncGrant(Grant):
         Args:
             result: Up to 4,096 bytes of text.
             retain: Seconds to keep the result, from 1 second to 30 days.
-            key: The held key or keys whose work is done; the others are released. The default is all keys, with a warning in
-                the log if there are several.
+            key: The held key or keys whose work is done; the others are released. A lock with several keys requires it.
 
         Raises:
             LockLost: The hold had already ended.
             LimitReached: There is no room for the result. The lock is still held.
+            TypeError: The lock has several keys, and `key` is missing. The lock is still held.
             UnknownOutcome: The result may have been stored. Call again with the same result.
             Unreachable: No node took the request.
             Unsuitable: The store is Redis.
@@ -129,9 +128,10 @@ class AsyncGrant(Grant):
 
 
 def require_string(what: str, text: str) -> None:
-    """Raise `TypeError` unless `text` is a string. The cluster checks its length."""
+    """Raise `TypeError` unless `text` is a string, and `BadRequest` unless it is valid Unicode. The store checks its length."""
     if not isinstance(text, str):
         raise TypeError(f"{what} must be text, not {type(text).__name__}")
+    check_encodable(what, text)
 
 
 def retention_to_ms(retain: Duration) -> int:

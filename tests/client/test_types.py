@@ -95,7 +95,7 @@ async def uses() -> None:
         assert_type(grant.previous, holdfast.Previous | None)
     with blocking.lock(["a", "b"]) as held:
         assert_type(held.lost_code, holdfast.LossCode | None)
-        assert_type(held.complete("psp-77", retain=60), None)
+        assert_type(held.complete("psp-77", retain=60, key="a"), None)
     async with hf.semaphore("k", 2, wait=None) as permit, hf.lock("r", mode="shared") as shared:
         assert_type(permit, holdfast.SharedGrant)
         assert_type(shared.fence, int | None)

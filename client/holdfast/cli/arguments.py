@@ -20,13 +20,16 @@ from holdfast.cli.output import print_warning
 from holdfast.cli.streams import STANDARD_INPUT, STANDARD_OUTPUT, is_standard_output
 from holdfast.runtime.wall_clock import utc_now
 from holdfast.text.spelling import normalize_text
-from holdfast.wire import MS_PER_SECOND
+from holdfast.wire import KEY_BYTES_MAX, MS_PER_SECOND
 
 DATE_DIGITS: Final = 8
 SECOND_DIGITS: Final = (9, 10)
 """Digit counts of a Unix timestamp in seconds, for the years 1973 to 2286."""
 MILLISECOND_DIGITS: Final = 13
 """Digit count of a Unix timestamp in milliseconds, for the years 2001 to 2286."""
+
+TIME_CHARS_MAX: Final = 100
+"""The longest time or duration that is parsed. Normalizing a long run of accents would take many seconds."""
 
 _UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 _DURATION_PART: Final = r"([0-9]+(?:\.[0-9]+)?) ?(s|m|h|d|w)(?:(?<=m)in)?"
@@ -43,7 +46,7 @@ class Utf8Text(StringParamType):
             text.encode()
         except UnicodeEncodeError:
             # Python represents undecodable bytes as lone surrogates, which cannot be encoded.
-            typed = repr(os.fsencode(text))[1:]
+            typed = repr(os.fsencode(text[:KEY_BYTES_MAX]))[1:]
             self.fail(
                 f"{typed} is not UTF-8; check the encoding of the terminal or script",
                 param,
@@ -91,6 +94,7 @@ class SecondsRange(FloatRange):
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         """Parse a number of seconds, rejecting `nan`, which a range check would let through."""
+        _check_time_length(str(value))
         try:
             seconds = float(value)
         except ValueError:
@@ -112,6 +116,7 @@ class DurationType(click.ParamType[float]):
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         """Parse the argument into seconds, or raise a usage error."""
+        _check_time_length(str(value))
         text = normalize_text(str(value)).lower()
         is_number = text.replace(".", "", 1).isdecimal()
         text += "s" if is_number else ""
@@ -122,6 +127,13 @@ class DurationType(click.ParamType[float]):
             days_max = self._seconds_max // _UNIT_SECONDS["d"]
             self.fail(f"{value!r} is not between {self._seconds_min}s and {days_max}d", param, ctx)
         return _confirm_seconds(seconds, param) if is_number else seconds
+
+
+def _check_time_length(text: str) -> None:
+    if len(text) > TIME_CHARS_MAX:
+        raise click.BadParameter(
+            f"it has {len(text):,} characters, but a time or a duration has at most {TIME_CHARS_MAX}"
+        )
 
 
 def _confirm_seconds(seconds: float, param: click.Parameter | None) -> float:
@@ -156,6 +168,7 @@ class TimestampType(click.ParamType[datetime]):
         """Parse the argument into a timezone-aware datetime, or raise a usage error."""
         if isinstance(value, datetime):
             return value
+        _check_time_length(value)
         moment = _parse_timestamp(normalize_text(value))
         if moment is None:
             self.fail(

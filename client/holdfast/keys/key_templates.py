@@ -18,9 +18,11 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast import wire
+from holdfast.errors import BadRequest
 from holdfast.keys.key_paths import read_path
 from holdfast.keys.key_twins import TYPES_WITHOUT_TWINS, warn_of_twin
-from holdfast.keys.key_validation import invalid_key_reason
+from holdfast.keys.key_validation import TOO_LONG, invalid_key_reason, is_too_long
 from holdfast.keys.key_values import unstable_text_reason
 from holdfast.runtime.functions import function_name, signature_of
 
@@ -29,6 +31,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 _FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
+
+
+class ValueTooLong(BadRequest, ValueError):
+    """The error for a value that cannot fit into a key. Programs catch it like an unfit value, or like a key that is too long."""
 
 
 @dataclass(frozen=True)
@@ -217,6 +223,9 @@ class KeyTemplates:
                 f"{path} is a {kind.__name__} that has no str() of its own: it would be rendered as its address in memory"
             )
         text = self._to_text(value)
+        if is_too_long(text):
+            message = f"{path} {TOO_LONG}, the size of a key: use an id or a hash of it instead"
+            raise ValueTooLong(message, detail=TOO_LONG, field="key")
         if "freezegun" in sys.modules:  # a tuple or a dataclass prints the class of its dates
             text = re.sub(r"\bFakeDate(time)?(?=\(\d)", r"datetime.date\1", text)
         if (why_not := unstable_text_reason(value, text)) is not None:
@@ -255,5 +264,8 @@ def canonical_key_text(value: object) -> str:
     if isinstance(value, enum.Enum):
         value = value.value
     if isinstance(value, Decimal):
+        if abs(value.adjusted()) > wire.KEY_BYTES_MAX:  # "1E+999999999" would fill a gigabyte
+            # Every such number but zero is still too long for a key.
+            value = Decimal(10**wire.KEY_BYTES_MAX if value else 0).copy_sign(value)
         return f"{value:f}".rstrip("0").rstrip(".") if "." in f"{value:f}" else f"{value:f}"
     return str(value.astimezone(UTC) if isinstance(value, datetime) and value.tzinfo else value)

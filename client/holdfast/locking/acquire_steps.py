@@ -17,14 +17,13 @@ import msgspec
 from holdfast.async_grant import SharedGrant
 from holdfast.connection.retry import find_end_of_step
 from holdfast.errors import (
-    BadRequest,
     ClientClosed,
     NotAllowed,
     UnknownOutcome,
     Unreachable,
 )
 from holdfast.grant import wrap_hold
-from holdfast.keys.key_validation import describe_keys, invalid_key_reason
+from holdfast.keys.key_validation import check_encodable, check_keys_to_acquire, describe_keys
 from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.hold import NO_HOOKS
@@ -49,11 +48,10 @@ STARTUP_RETRY_SECONDS: Final = 0.5
 OPENING_OVERRUN_SECONDS: Final = 0.1
 """How long the opening of a session, which has the client's whole `timeout`, may outlast the deadline of a call."""
 
-_MISSING_VALUE: Final = re.compile(r"(?<![^\W_])None(?![^\W_])| at 0x[0-9a-fA-F]+>")
-"""Matches `None` with no letter or digit beside it, and the end of an object's default `repr`."""
+_MISSING_VALUE: Final = re.compile(r"(?<![^\W_])None(?![^\W_])")
+"""Matches `None` with no letter or digit beside it. That is no proof of a mistake, because a plan or a user may have this name."""
 MISSING_VALUE_MESSAGE: Final = (
-    "the key %r seems to be built from None or from an object without an id, so workers may lock different keys for the same "
-    "work; check the values in it"
+    "the key %r seems to be built from None, so workers may lock different keys; check its values"
 )
 
 
@@ -110,12 +108,11 @@ class AcquireSteps:
 
         Returns the name under which the store knows the calling task or thread: the `context` of the request.
         """
+        check_keys_to_acquire(call.keys)
+        if call.options.context is not None:
+            check_encodable("context", str(call.options.context))
         for key in call.keys:
-            reason = invalid_key_reason(key)
-            if reason is not None:
-                raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
-            may_match = "None" in key or " at 0x" in key  # far cheaper than the pattern
-            if may_match and _MISSING_VALUE.search(key):
+            if "None" in key and _MISSING_VALUE.search(key):  # the first test is far cheaper
                 self.holds.warn_once(MISSING_VALUE_MESSAGE, key)
         is_holding = self.holds.is_holding(call.holder)
         if is_holding:
@@ -210,6 +207,8 @@ class AcquireSteps:
     async def _open_session(self, call: AcquireCall) -> Session:
         """Return the client's shared session, or a dedicated one for a lock with its own TTL or a time limit."""
         self.check_open()
+        if self.settings.owner is not None:
+            check_encodable("owner", str(self.settings.owner))
         dedicated_ttl = call.options.session_ttl(self.settings.ttl)
         try:
             session = await self.sessions.get_or_open_session(dedicated_ttl)

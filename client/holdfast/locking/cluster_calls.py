@@ -30,7 +30,7 @@ from holdfast.errors import (
     Unreachable,
     Unsuitable,
 )
-from holdfast.keys.key_validation import check_key
+from holdfast.keys.key_validation import check_encodable, check_stored_key
 from holdfast.portable import HIGH_FLOOR_ADVICE, ImportOutcome
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import MalformedResponseError, decode_response
@@ -170,7 +170,7 @@ class ClusterCalls:
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
-        check_key(key)
+        check_stored_key(key)
         return parse_lock_info(await self._send_read_request(bodies.ReadLocksBody(key)))
 
     async def is_locked(self, key: str) -> bool:
@@ -207,7 +207,7 @@ class ClusterCalls:
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
-        check_key(prefix)
+        check_stored_key(prefix, "prefix")
         return parse_lock_page(
             await self._send_read_request(bodies.ReadLocksBody(None, prefix, limit, after))
         )
@@ -226,7 +226,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
             Unsuitable: The store is SQL or Redis.
         """
-        check_key(key)
+        check_stored_key(key)
         return parse_explanation(await self._send_read_request(bodies.ExplainBody(key)))
 
     async def closures(
@@ -255,7 +255,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
             Unsuitable: The store is Redis.
         """
-        check_key(prefix)
+        check_stored_key(prefix, "prefix")
         return parse_closed_page(
             await self._send_read_request(bodies.ListClosedKeysBody(prefix, by, limit, after))
         )
@@ -279,7 +279,7 @@ class ClusterCalls:
         """
 
         async def read_page(after: str | None) -> tuple[Sequence[Closure], str | None]:
-            check_key(prefix)
+            check_stored_key(prefix, "prefix")
             request = bodies.ListClosedKeysBody(prefix, by, wire.LIST_LIMIT_MAX, after)
             page = await self._read_closed_page(request)
             return page.closed, page.next
@@ -298,7 +298,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
             Unsuitable: The store is Redis.
         """
-        check_key(prefix)
+        check_stored_key(prefix, "prefix")
         request = bodies.ListClosedKeysBody(prefix, None, limit, after, due)
         page = await self._read_closed_page(request)
         return list(page.closed), page.next
@@ -337,7 +337,7 @@ class ClusterCalls:
         """
         if after is not None and after < 0:
             raise ValueError(f"after must be a revision of 0 or more, not {after!r}")
-        check_key(prefix)
+        check_stored_key(prefix, "prefix")
         self._check_open()
         return Watch(self._create_event_source(), prefix, after=after, restart=restart)
 
@@ -369,7 +369,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
             Unsuitable: The store is SQL or Redis.
         """
-        check_key(key)
+        check_stored_key(key)
         request = bodies.HistoryBody(
             key, to_unix_ms(since), to_unix_ms(until), after, limit, before
         )
@@ -457,7 +457,7 @@ class ClusterCalls:
             UnknownOutcome: Some or all holds may have ended. Call again.
             Unreachable: No node accepted the request in time.
         """
-        check_key(key)
+        check_stored_key(key)
         request = bodies.ForceReleaseBody(key, reason, operator)
         if token is not None:
             return await self._force_release_tokens([token], request, Forced((), 0))
@@ -550,7 +550,7 @@ class ClusterCalls:
             Unreachable: No node accepted the request in time.
             Unsuitable: The store is Redis.
         """
-        check_key(key)
+        check_stored_key(key)
         if result is not None:
             require_string("a result", result)
         if recorded is not None:
@@ -597,7 +597,7 @@ class ClusterCalls:
             Unreachable: No node accepted the request in time.
             Unsuitable: The store is Redis.
         """
-        check_key(prefix)
+        check_stored_key(prefix, "prefix")
         duration_ms = None if duration is None else _duration_to_ms("duration", duration)
         request = bodies.SetVerificationBody("start", reason, operator, prefix, duration_ms)
         await self._request_or_raise(request)
@@ -621,7 +621,7 @@ class ClusterCalls:
             Unreachable: No node accepted the request in time.
             Unsuitable: The store is Redis.
         """
-        check_key(prefix)
+        check_stored_key(prefix, "prefix")
         after_ms = _duration_to_ms("after", after)
         await self._request_or_raise(
             bodies.SetVerificationBody("end", reason, operator, prefix, after_ms)
@@ -647,7 +647,7 @@ class ClusterCalls:
             Unreachable: No node responded in time.
             Unsuitable: The store is Redis.
         """
-        check_key(prefix)
+        check_stored_key(prefix, "prefix")
         request = bodies.ReadRecordsBody(prefix, limit, after)
         page = parse_record_page(await self._send_read_request(request))
         if after is None and page.floor > wire.IMPORTED_FLOOR_MAX:
@@ -678,7 +678,7 @@ class ClusterCalls:
             Unreachable: No node accepted the request in time.
             Unsuitable: The store is Redis.
         """
-        check_key(prefix)
+        check_stored_key(prefix, "prefix")
         request = bodies.ImportRecordsBody(list(records), floor, operator, prefix)
         imported = decode_response(await self._request_or_raise(request), ImportedView)
         return ImportResult(cast("list[ImportOutcome]", imported.outcomes), imported.floor)
@@ -693,6 +693,9 @@ class ClusterCalls:
 
     async def _request_or_raise(self, request: Request) -> Any:
         self._check_open()
+        for field, value in msgspec.structs.asdict(request).items():
+            if isinstance(value, str):
+                check_encodable(field, value)
         response = (await self._requester.send_with_place(request, CONTINUING)).response
         if response.code is not None:
             raise error_from_response(response)

@@ -63,7 +63,8 @@ class Hold:
     async def complete(self, retain_ms: int) -> None:
         """End an exclusive hold with a done record."""
         self.client.end_belief(self.token)
-        await self.grant.complete(f"done by {self.token}", retain=self.client._seconds(retain_ms))
+        retain = self.client._seconds(retain_ms)
+        await self.grant.complete(f"done by {self.token}", retain=retain, key=self.grant.keys)
 
     async def checkpoint(self) -> None:
         """Store the next checkpoint of the work under an exclusive hold."""

@@ -118,13 +118,15 @@ def test_acquire_with_require_clean_raises_after_previous_holder_failed_to_store
         hf.lock("k", require_clean=True).acquire()
 
 
-def test_storing_a_result_on_a_multi_key_lock_logs_a_warning_unless_a_key_is_given(hf, caplog):
+def test_result_of_a_lock_with_several_keys_is_refused_unless_it_names_its_keys(hf):
     with hf.lock(["customer", "first"]) as grant:
+        with pytest.raises(TypeError, match=r"needs key=.*key=grant\.keys"):
+            grant.complete("receipt", retain=60)
+        assert hf.is_locked("customer")
         grant.complete("receipt", retain=60, key="first")
-    assert "ambiguous" not in caplog.text
     with hf.lock(["customer", "second"]) as grant:
-        grant.complete("receipt", retain=60)
-    assert "ambiguous" in caplog.text
+        grant.complete("receipt", retain=60, key=grant.keys)
+    assert [each.key for each in hf.all_closures()] == ["customer", "first", "second"]
 
 
 @pytest.mark.parametrize("lost", ["release", "acquire"])

@@ -13,7 +13,7 @@ from holdfast.cli.arguments import DurationType
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
 from holdfast.cli.run import lock_runner, once_runner
-from holdfast.keys.key_validation import invalid_key_reason
+from holdfast.keys.key_validation import invalid_key_reason, quote_key
 
 
 def _parse_exit_codes(
@@ -148,7 +148,7 @@ def once(
     if not key:
         raise click.UsageError("the key is empty; give one that names the work")
     if (reason := invalid_key_reason(key)) is not None:
-        raise click.UsageError(f"the key {key!r} {reason}")
+        raise click.UsageError(f"the key {quote_key(key)} {reason}")
     if recover is not None and not recover.strip():
         raise click.UsageError("--recover is empty, which would report all work as done")
     if recover is None and verify not in (None, "never"):

@@ -29,7 +29,7 @@ INCARNATION_TOKENS_MAX: Final = (1 << INCARNATION_BITS) - 1
 KEY_CHARS_WITHIN_BYTE_LIMIT: Final = wire.KEY_BYTES_MAX // 4
 """The key length in characters that always fits the UTF-8 byte limit, so that shorter keys need no encoding to be checked."""
 
-KEYS_PER_ACQUIRE_CEILING: Final = 256
+KEYS_PER_ACQUIRE_CEILING: Final = wire.KEYS_PER_ACQUIRE_CEILING
 """The highest `keys_per_acquire_max` that a cluster accepts, so that every acquire fits into a log entry."""
 
 NODE_CHARS_MAX: Final = 64
