@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.grant import Grant, hold_of
+from holdfast.keys.key_twins import is_one_key, select_with_twins
 from holdfast.keys.key_validation import check_encodable, describe_keys, to_key_tuple
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.mistakes import detect_unawaited_calls
@@ -47,17 +48,18 @@ def prepare_completion(
 def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str] | None:
     """Return the keys that `key` selects, or None for all keys of the hold."""
     if key is None:
-        if len(grant.keys) > 1:
+        if not is_one_key(grant.keys):
             raise TypeError(
                 f"complete() needs key=, because the lock has several keys ({describe_keys(grant.keys)}), and nobody can "
                 "acquire a completed key; name those whose work is done, or pass key=grant.keys for all"
             )
         return None
-    keys = list(dict.fromkeys(to_key_tuple(key)))
+    keys = list(to_key_tuple(key))
     if unknown := [each for each in keys if each not in grant.keys]:
         raise ValueError(
             f"cannot complete {describe_keys(unknown)}: this grant holds {describe_keys(grant.keys)}"
         )
+    keys = select_with_twins(grant.keys, keys)
     return keys if len(keys) < len(grant.keys) else None
 
 

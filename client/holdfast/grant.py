@@ -10,6 +10,7 @@ import contextvars
 from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from holdfast.errors import LossCode, NotEnoughTime
+from holdfast.keys.key_twins import list_printed_keys
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.sessions.hold import ClientHold, Hooks
 from holdfast.sessions.lease import MARGIN_FRACTION, MARGIN_SECONDS, RENEW_FRACTION
@@ -108,7 +109,8 @@ class Grant:
         It equals `token` for an exclusive lock, and concurrent readers share one. It is None for a semaphore, and for
         shared keys with different `fences`.
         """
-        distinct = set(self.fences.values())
+        printed = list_printed_keys(self.keys)
+        distinct = {fence for key, fence in self.fences.items() if key in printed}
         return distinct.pop() if len(distinct) == 1 else None
 
     @property

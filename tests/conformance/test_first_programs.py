@@ -137,6 +137,27 @@ async def test_truth_of_an_unawaited_call_or_of_a_lock_raises(clients, hf, key):
         bool(await client.read_lock(key))
 
 
+@pytest.mark.parametrize("options", [{}, {"mode": "shared", "limit": 1}], ids=["lock", "permit"])
+async def test_call_excludes_an_equal_argument_and_its_printed_key(clients, hf, key, options):
+    rival = clients()
+
+    @clients().locked(key + "/{number}", **options)
+    async def work(number):
+        for text in ("1", "1.0"):
+            with pytest.raises(holdfast.NotAcquired):
+                await rival.lock(f"{key}/{text}", **options).acquire()
+
+    await work(1.0)
+    held = hf.locked(key + "/{number}", **options)(lambda number: holdfast.current_grant().keys)
+    assert held(2.0) == (f"{key}/2.0", f"{key}/2")
+
+
+async def test_lone_surrogate_in_a_key_is_a_bad_request_also_for_reads(hf, key):
+    for call in (hf.acquire_lock, hf.is_locked, hf.list_locks):
+        with pytest.raises(holdfast.BadRequest, match="lone surrogate"):
+            call(f"{key}/caf\udce9")
+
+
 async def test_is_locked_tells_whether_anybody_holds_the_key(clients, hf, key):
     client = clients()
     assert (hf.is_locked(key), await client.is_locked(key)) == (False, False)

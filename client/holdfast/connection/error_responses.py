@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import errors, wire
 from holdfast.connection.transport import Response
+from holdfast.keys.key_twins import list_printed_keys
 from holdfast.keys.key_validation import describe_keys
 from holdfast.protocol.decoding import decode_problem
 from holdfast.results.records import ms_to_seconds
@@ -44,6 +45,11 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
     status = http_status_of_error(response)
     common: dict[str, Any] = {"code": code, "detail": detail, "status": status}
     if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
+        if body.field == "keys" and (twins := len(keys) - len(list_printed_keys(keys))):
+            message += (
+                f", because {twins} of them are also locked with their values in the plain form, as 1 for 1.0; "
+                "pass plain values, or use fewer templates"
+            )
         return errors.BadRequest(message, **common, field=body.field)
     if code == wire.Code.PAYLOAD_MISMATCH:
         message = (

@@ -49,6 +49,7 @@ from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
 from holdfast.grant import current_grant, hold_of, running_grant
 from holdfast.keys.key_templates import KeyTemplates
+from holdfast.keys.key_twins import is_one_key
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.once.collisions import register_template, share_templates
 from holdfast.options import LockOptions, SkippableOptions
@@ -431,7 +432,10 @@ class LockedTask(_LockingTask):
             return self._around_call(self._run_locked, (body, args, kwargs), {})
         state: _LockedCall = states[-1]
         state.leave(None)  # a base class may run the body repeatedly
-        state.keys = tuple(self._key_templates(*self._models.prepare_arguments(args, kwargs)))
+        arguments = self._key_templates.bind_arguments(
+            *self._models.prepare_arguments(args, kwargs)
+        )
+        state.keys = self._key_templates.render_with_twins(arguments)
         is_skippable = self.lock_when_held == "ignore" and not self._is_direct_call()
         options = (SkippableOptions if is_skippable else LockOptions)(
             wait=to_seconds(self.lock_wait),
@@ -458,7 +462,7 @@ class LockedTask(_LockingTask):
         if (
             isinstance(error, holdfast.AlreadyDone)
             and error.closed.error is None
-            and len(keys) == 1
+            and is_one_key(keys)
             and not self._is_direct_call()
         ):
             return error.result

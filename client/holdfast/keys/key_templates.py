@@ -2,8 +2,8 @@
 
 Templates are checked at decoration, so a misspelled argument fails at import. Only `locked` also reads a placeholder from
 `**kwargs`, which is checked at each call. An argument value is refused if unrelated calls would share a key (None, an empty
-string), or if the key would differ between processes. `key_values.py` has further checks, and `key_twins.py` warns of equal
-values that give different keys.
+string), or if the key would differ between processes. `key_values.py` has further checks, and `key_twins.py` makes equal
+values with different texts exclude each other.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast import wire
 from holdfast.errors import BadRequest
 from holdfast.keys.key_paths import read_path
-from holdfast.keys.key_twins import TYPES_WITHOUT_TWINS, warn_of_twin
+from holdfast.keys.key_twins import add_twins
 from holdfast.keys.key_validation import TOO_LONG, invalid_key_reason, is_too_long
 from holdfast.keys.key_values import unstable_text_reason
+from holdfast.keys.plain_forms import PLAIN_TYPES, NoPlainText, find_plain_text
 from holdfast.runtime.functions import function_name, signature_of
 
 if TYPE_CHECKING:
-    import inspect
     from collections.abc import Callable, Sequence
 
 _FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
@@ -59,13 +59,9 @@ class KeyTemplates:
         *,
         reads_kwargs: bool = False,
     ) -> None:
-        """Parse the templates. With `reads_kwargs`, a placeholder that names no parameter is read from `**kwargs`.
-
-        Only the templates of a plain lock, which render with `str`, warn of equal values with different texts.
-        """
+        """Parse the templates. With `reads_kwargs`, a placeholder that names no parameter is read from `**kwargs`."""
         self._to_text = to_text
         self._name = function_name(function)
-        self._module = getattr(function, "__module__", None)
         self._signature = signature_of(function)
         parameters = self._signature.parameters
         is_simple = all(each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters.values())
@@ -80,7 +76,7 @@ class KeyTemplates:
             raise ValueError("no template was given; pass at least one key template")
 
     def __call__(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> list[str]:
-        """Return the lock keys for one call, or raise `ValueError` if an argument cannot be part of a key."""
+        """Return the printed keys for one call, or raise `ValueError` if an argument cannot be part of a key."""
         return self.render_keys(self.bind_arguments(args, kwargs))
 
     def bind_arguments(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -104,6 +100,25 @@ class KeyTemplates:
             if key not in keys:
                 keys.append(key)
         return keys
+
+    def render_with_twins(self, arguments: dict[str, Any]) -> tuple[str, ...]:
+        """Return the keys to lock: those of `render_keys`, and then their twins."""
+        twin_by_key: dict[str, str] = {}
+        has_twin = False
+        for template in self._templates:
+            key = twin = ""
+            for literal, path in template:
+                text = plain = ""
+                if path is not None:
+                    value = self._read_placeholder(path, arguments)
+                    text = plain = self._render_value(path, value)
+                    if type(value) not in PLAIN_TYPES:
+                        plain, has_twin = _render_plain_text(path, value, text), True
+                key += literal + text
+                twin += literal + plain
+            if twin_by_key.get(key, key) == key:  # "1.0" and 1.0 give one key, but only one twin
+                twin_by_key[key] = twin
+        return add_twins(twin_by_key) if has_twin else tuple(twin_by_key)
 
     def render_values(self, arguments: dict[str, Any]) -> list[str]:
         """Return the string that `arguments` puts into each placeholder of the first key template."""
@@ -203,12 +218,16 @@ class KeyTemplates:
         return kwargs[name]
 
     def _render_placeholder(self, path: str, arguments: dict[str, Any]) -> str:
+        return self._render_value(path, self._read_placeholder(path, arguments))
+
+    def _read_placeholder(self, path: str, arguments: dict[str, Any]) -> Any:
         name, _, attributes = path.partition(".")
         value = arguments[name] if name in arguments else self._read_from_kwargs(name, arguments)
         if type(value) is ConvertedArgument:
             value = value.converted if attributes else value.sent
-        if attributes:
-            value = read_path(value, path)
+        return read_path(value, path) if attributes else value
+
+    def _render_value(self, path: str, value: Any) -> str:
         if type(value) is str and value and invalid_key_reason(value) is None:
             return value
         kind = value.__class__  # for a lazy object or a proxy, the class of what it stands for
@@ -234,29 +253,18 @@ class KeyTemplates:
             raise ValueError(f"{path} is empty: every such call would share one lock")
         if (why_not := invalid_key_reason(text)) is not None:
             raise ValueError(f"{path} {why_not}")
-        if type(value) not in TYPES_WITHOUT_TWINS and self._may_meet_twin(path, value):
-            warn_of_twin(f"{self._module}.{self._name}", path, value, text)
         return text
 
-    def _may_meet_twin(self, path: str, value: object) -> bool:
-        """Return whether another call might render a value that equals `value` differently."""
-        if self._to_text is not str:
-            return False
-        # A bool in a field, in an item or in a declared flag is never 0 or 1 in another call.
-        is_flag = type(value) is bool and ("." in path or path in self._flag_names)
-        return not is_flag
 
-    @functools.cached_property
-    def _flag_names(self) -> set[str]:
-        return {name for name, each in self._signature.parameters.items() if _is_flag(each)}
-
-
-def _is_flag(parameter: inspect.Parameter) -> bool:
-    """Return whether the annotation of `parameter`, or else its default, says that it takes a bool and no number."""
-    if parameter.annotation is parameter.empty:
-        return type(parameter.default) is bool
-    names = set(re.findall(r"\w+", str(parameter.annotation)))
-    return "bool" in names and names.isdisjoint({"int", "float"})
+def _render_plain_text(path: str, value: object, text: str) -> str:
+    """Return what `value`, which prints as `text`, puts into the twin of a key."""
+    try:
+        plain = find_plain_text(value, text)
+    except NoPlainText as error:
+        raise ValueError(f"{path} {error}") from None
+    # An enum's value may be "", which no caller can pass. A long text is shortened with its key.
+    is_usable = plain and (is_too_long(plain) or invalid_key_reason(plain) is None)
+    return plain if is_usable else text
 
 
 def canonical_key_text(value: object) -> str:

@@ -38,6 +38,7 @@ from holdfast.connection.requester import NOT_ACQUIRED_CODES, SESSION_GONE_CODES
 from holdfast.connection.retry import find_end_of_step
 from holdfast.connection.stream.stream_frames import acquire_entry
 from holdfast.errors import UnknownOutcome, Unreachable
+from holdfast.keys.key_twins import TwinnedKeys
 from holdfast.keys.key_validation import describe_keys
 from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
@@ -137,6 +138,10 @@ class AcquireRequest(msgspec.Struct, eq=False):
     def accept(self, response: GrantResponse) -> bool:
         """Make the granted lock the session's, ready for delivery. Return False if the request was withdrawn. Safe to repeat."""
         self.hold.caller_name = self.caller_name
+        if (
+            type(self.call.keys) is TwinnedKeys
+        ):  # the store does not know which keys belong together
+            response = msgspec.structs.replace(response, keys=self.call.keys)
         self.steps.create_grant(self.hold, response, self.call.options)
         return self.session.accept_grant(self.hold, self.call.user)
 

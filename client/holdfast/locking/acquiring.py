@@ -34,6 +34,7 @@ from holdfast import tracing, wire
 from holdfast.connection.admission import CONTINUING
 from holdfast.errors import Deadlock, NotAcquired, UnknownOutcome, Unreachable
 from holdfast.grant import detach_from_hold, wrap_hold
+from holdfast.keys.key_twins import TwinnedKeys, list_plain_keys, list_printed_keys
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.options import BorrowingOptions, SkippableOptions
@@ -117,6 +118,15 @@ class Acquirer:
         return AcquireLoop(self.steps, call, takeover).run()
 
     async def _reuse_or_request(self, call: AcquireCall, takeover: Takeover | None) -> ClientHold:
+        if type(call.keys) is TwinnedKeys and call.options.reentrant:
+            printed = list_printed_keys(call.keys)
+            find_own = partial(
+                self._holds.find_reenterable, options=call.options, holder=call.holder
+            )
+            if find_own(printed) is not None:
+                call = replace(call, keys=printed)
+            elif (outer := find_own(list_plain_keys(call.keys))) is not None:
+                return await self._acquire_under_twins(call, takeover, outer)
         lenders = self._holds.find_lenders(call.keys, call.options, call.holder)
         if lenders and any(key not in lenders for key in call.keys):
             return await self._borrow_and_request_rest(call, takeover, lenders)
@@ -126,6 +136,27 @@ class Acquirer:
         if call.outer_read or self._holds.is_nested_reader(call.keys, call.options, call.holder):
             return await self._acquire_for_nested_reader(call, takeover)
         return await AcquireLoop(self.steps, call, takeover).run()
+
+    async def _acquire_under_twins(
+        self, call: AcquireCall, takeover: Takeover | None, outer: ClientHold
+    ) -> ClientHold:
+        """Acquire the printed keys of a re-entry whose twins `outer` has. Never queue behind a waiter, which may wait for those."""
+        rest = replace(call, keys=tuple(key for key in call.keys if key not in outer.response.keys))
+        started_at = self._requester.clock.now()
+        try:
+            return await AcquireLoop(self.steps, rest, takeover, may_queue=False).run()
+        except NotAcquired as refusal:
+            has_waiters = refusal.queue_length > 0
+            if has_waiters and refusal.code == wire.Code.HELD and not refusal.holders:
+                plain = replace(call, keys=list_plain_keys(call.keys))
+                return await self._reuse_or_request(plain, takeover)
+            if (
+                has_waiters
+                or refusal.code not in _TEMPORARY_CODES
+                or call.options.wait_seconds <= 0
+            ):
+                raise
+        return await AcquireLoop(self.steps, replace(rest, started_at=started_at), takeover).run()
 
     async def _acquire_for_nested_reader(
         self, call: AcquireCall, takeover: Takeover | None
@@ -152,7 +183,8 @@ class Acquirer:
         self, hold: ClientHold, call: AcquireCall, takeover: Takeover | None
     ) -> bool:
         """Let a nested reader enter `hold` with a grant of its own. Return False if the lock does not admit it."""
-        if not hold.admits_reader_of(call.keys):
+        printed, plain = list_printed_keys(call.keys), list_plain_keys(call.keys)
+        if not (hold.admits_reader_of(printed) or hold.admits_reader_of(plain)):
             return False
         return _try_to_enter(hold, call, takeover, self._build_grant(hold, call))
 

@@ -66,12 +66,13 @@ class LockedFunction:
         self, args: tuple[object, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[str, ...], LockOptions]:
         """Return the keys and the options of one call's lock."""
-        return tuple(self._keys_for(args, kwargs)), self._options
+        templates = self._keys_for
+        return templates.render_with_twins(templates.bind_arguments(args, kwargs)), self._options
 
     def call(self, body: Call) -> Flow:
         """Yield the steps that run the function under its lock. Return the function's result, or None if the call is skipped."""
         try:
-            yield Acquire(tuple(self._keys_for(body.args, body.kwargs)), self._options)
+            yield Acquire(*self.bind(body.args, body.kwargs))
         except NotAcquired as error:
             if type(self._options) is not SkippableOptions:
                 raise

@@ -101,7 +101,7 @@ class TransactionFunction(LockedFunction):
             options = replace(options, transaction=arguments[options.transaction])
         elif options.transaction is True:
             _refuse_unnamed_session(arguments)
-        return tuple(self._keys_for.render_keys(arguments)), options
+        return self._keys_for.render_with_twins(arguments), options
 
     def call(self, body: Call) -> Flow:
         """Yield the steps that run the function under its lock. Return the function's result, or None if the call is skipped."""

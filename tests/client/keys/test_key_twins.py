@@ -1,15 +1,17 @@
-"""Tests that a template warns of a value whose equal twin takes another lock, and that its remedy gives both one key."""
+"""Tests that calls with equal arguments exclude each other, and that each still locks the key that an f-string would give."""
 
+import asyncio
 import enum
-import re
+import pickle
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
+from functools import partial
 from pathlib import PurePosixPath
-from typing import Annotated, Any, NamedTuple
-from uuid import UUID
+from typing import Any, NamedTuple
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pydantic
@@ -18,8 +20,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import holdfast
-from holdfast.keys import key_twins
 from holdfast.keys.key_templates import KeyTemplates
+from kit.waiting import until
 
 BERLIN, PLUS_ONE = ZoneInfo("Europe/Berlin"), timezone(timedelta(hours=1))
 Region = enum.Enum("Region", {"EU": "eu"}, type=str)
@@ -89,16 +91,30 @@ SCALAR_TWINS = [
     (Moment.fromisoformat("2030-01-07T10:00"), datetime.fromisoformat("2030-01-07T10:00")),
     (Day(2030, 1, 7), date(2030, 1, 7)),
     (Hour(10), time(10)),
+    (Decimal(2**-20), 2**-20),
+    (Decimal("Infinity"), float("inf")),
+    (Fraction(1, 10), Decimal("0.1")),
+    (complex(1, 0), 1),
+    (Decimal("0E-999999999"), 0),
+    (Decimal("1.0E+999999999"), Decimal("1E+999999999")),
 ]
 COMPOSITE_TWINS = [
-    ((1.0, "a"), (1, "a")),
-    ([Region.EU], ["eu"]),
     (Seat(3), (3,)),
+    ([Seat(3)], [(3,)]),
     (frozenset({1}), {1}),
     ({"b": 1, "a": 2}, {"a": 2, "b": 1}),
     (OrderedDict(a=1), {"a": 1}),
-    (Price(Decimal("1.50")), Price(Decimal("1.5"))),
-    (Model(amount=Decimal("1.50")), Model(amount=Decimal("1.5"))),
+    (("True", True), ("True", 1)),
+    ((Decimal(1), 2), (1, 2)),
+    (Price(Decimal("1.5")), Price(1.5)),
+]
+WITHOUT_PLAIN_TEXT = [
+    (1.0, "a"),
+    [Region.EU],
+    {"at": datetime(2030, 1, 7, 10, tzinfo=BERLIN)},
+    Price(Decimal("1.50")),
+    Model(amount=Decimal("1.50")),
+    Token("tok_made-up-secret"),
 ]
 WITHOUT_TWIN = [
     UUID(int=7),
@@ -115,110 +131,185 @@ WITHOUT_TWIN = [
     Decimal(1000),
     Decimal(10**30),
     Decimal("1E-7"),
-    Decimal("Infinity"),
+    enum.Enum("Blank", {"NONE": ""}, type=str).NONE,
+    type("Name", (str,), {})("ada"),
     enum.StrEnum("Text", ["eu"]).eu,
     enum.IntEnum("Number", ["low"]).low,
     enum.Enum("Plain", {"FULL": 1.0}).FULL,
     PurePosixPath("a/b"),
-    ("a", True),
+    ("a", 1, 0.5, Decimal("0.1"), date(2030, 1, 7)),
     Price(3, cost=Decimal("1.50")),
 ]
 
 
-@pytest.fixture(autouse=True)
-def nothing_reported(monkeypatch):
-    monkeypatch.setattr(key_twins, "_reported", set())
-
-
-def render(value, template="{value}"):
-    return KeyTemplates(lambda value: None, template)((value,), {})[0]
+def render(*values, template="{value}"):
+    templates = KeyTemplates(lambda value, other=None: None, template)
+    return templates.render_with_twins(templates.bind_arguments(values, {}))
 
 
 @pytest.mark.parametrize(("value", "twin"), SCALAR_TWINS + COMPOSITE_TWINS, ids=repr)
-def test_value_with_a_twin_keeps_its_key_and_is_logged_once_with_both_texts(value, twin, caplog):
+def test_value_gives_its_printed_key_and_then_that_of_its_plain_form(value, twin):
     assert value == twin
-    assert (render(twin), caplog.messages) == (str(twin), [])
-    assert [render(value), render(value)] == [str(value)] * 2
-    (message,) = caplog.messages
-    assert f"{{value}} as {str(value)!r}, but an equal value as {str(twin)!r}" in message
-
-
-@pytest.mark.parametrize(("value", "twin"), SCALAR_TWINS, ids=repr)
-def test_each_remedy_in_the_warning_gives_the_key_of_the_twin(value, twin, caplog):
-    render(value)
-    (message,) = caplog.messages
-    key_twins._reported.clear()
-    names = {"value": value, "UTC": UTC, "datetime": datetime, "date": date}
-    keys = [render(value, each) for each in re.findall(r"write (\{.*?\})", message)]
-    keys += [render(eval(each, names)) for each in re.findall(r"pass `(.*?)`", message)]  # noqa: S307 - our own text
-    assert set(keys) == {render(twin)}
-    assert caplog.messages == [message]
+    assert render(twin) == (str(twin),)
+    assert render(value) == (str(value), str(twin))
 
 
 @pytest.mark.parametrize("value", WITHOUT_TWIN, ids=repr)
-def test_value_in_its_plain_form_is_silent(value, caplog):
-    assert (render(value), caplog.messages) == (str(value), [])
+def test_value_in_its_plain_form_gives_one_key(value):
+    assert render(value) == (str(value),)
 
 
-@given(st.integers(-(10**9), 10**9), st.integers(-9, 9), st.integers(1, 9))
-def test_of_two_equal_numbers_with_different_keys_one_is_reported(digits, exponent, zeros):
-    number = Decimal(f"{digits}E{exponent}")
-    forms = [number, Decimal(f"{digits}{'0' * zeros}E{exponent - zeros}"), int(number)]
-    silent_keys = set()
-    for form in (each for each in forms if each == number):
-        key_twins._reported.clear()
-        key = render(form)
-        if not key_twins._reported:
-            silent_keys.add(key)
-    assert len(silent_keys) <= 1
+@pytest.mark.parametrize("value", WITHOUT_PLAIN_TEXT, ids=type)
+def test_value_without_a_plain_text_is_refused_and_not_quoted(value):
+    with pytest.raises(ValueError, match=r"^value .*different locks; ") as refused:
+        render(value)
+    assert "tok_" not in str(refused.value)
+
+
+@given(st.integers(-(10**9), 10**9), st.integers(-9, 9), st.integers(0, 40), st.integers(1, 9))
+def test_numbers_have_the_same_twin_exactly_if_they_are_equal(digits, tens, halvings, zeros):
+    ratio = digits * Fraction(10) ** tens / 2**halvings
+    scaled, exponent = digits * 5**halvings, tens - halvings
+    forms = [
+        ratio,
+        int(ratio),
+        float(ratio),
+        Decimal(f"{scaled}E{exponent}"),
+        Decimal(f"{scaled}{'0' * zeros}E{exponent - zeros}"),
+    ]
+    for one in forms:
+        for other in forms:
+            if one == other:
+                assert render(one)[-1] == render(other)[-1]
+            elif float not in (type(one), type(other)):  # 0.1 prints like Decimal("0.1")
+                assert render(one)[-1] != render(other)[-1]
+
+
+def test_twin_that_is_too_long_for_a_key_is_shortened_alike_for_equal_values():
+    (_, twin), (_, same), (_, other) = (
+        render(Decimal(each)) for each in ("1E+600", "1.0E+600", "1E+601")
+    )
+    assert twin == same != other
+    assert len(twin) == 512
+
+
+def test_each_template_gets_one_twin_with_all_its_values_plain():
+    keys = render(1.0, Region.EU, template=["{value}/{other}", "fixed", "{other}"])
+    assert keys == ("1.0/Region.EU", "fixed", "Region.EU", "1/eu", "eu")
+    assert pickle.loads(pickle.dumps(keys)) == keys  # noqa: S301 - our own data
+
+
+@pytest.fixture(params=["memory://{name}", "sqlite:///{folder}/locks.db"], ids=["memory", "sqlite"])
+def clients(request, tmp_path):
+    address = request.param.format(name=uuid4().hex, folder=tmp_path)
+    with holdfast.connect_sync(address) as hf, holdfast.connect_sync(address) as rival:
+        yield hf, rival
+
+
+@pytest.fixture
+async def client():
+    async with holdfast.connect(f"memory://{uuid4().hex}") as connected:
+        yield connected
+
+
+def under(hf, number, work=holdfast.current_grant, templates="orders/{number}", **options):
+    return hf.locked(templates, **options)(lambda number: work())(number)
+
+
+@pytest.mark.parametrize("options", [{}, {"mode": "shared", "limit": 1}], ids=["lock", "permit"])
+def test_equal_arguments_and_the_printed_key_are_excluded(clients, options):
+    hf, rival = clients
+    for held, asked in [(1.0, 1), (1, 1.0), (1.0, Decimal("1.00")), (1.0, "1.0")]:
+        with pytest.raises(holdfast.NotAcquired):
+            under(hf, held, lambda asked=asked: under(rival, asked, **options), **options)
+    assert under(hf, 1.0, lambda: under(rival, 2.0, **options), **options).key == "orders/2.0"
+    assert hf.list_locks().locks == ()
+
+
+async def test_asynchronous_call_locks_and_completes_both_keys(client):
+    @client.locked("orders/{number}")
+    async def ship(number):
+        await holdfast.current_grant().complete("shipped", retain=60)
+
+    await ship(1.0)
+    with pytest.raises(holdfast.AlreadyDone):
+        await ship(1)
+
+
+def test_key_is_completed_with_its_twin_and_without_the_other_keys(clients):
+    hf, _ = clients
+
+    def complete(**keywords):
+        return lambda: holdfast.current_grant().complete("shipped", retain=60, **keywords)
+
+    several = ["orders/{number}", "customers/{number}"]
+    under(hf, 1.0, complete())
+    with pytest.raises(TypeError, match="needs key="):
+        under(hf, 2.0, complete(), several)
+    under(hf, 2.0, complete(key="orders/2.0"), several)
+    done = [each.key for each in hf.all_closures()]
+    assert done == ["orders/1", "orders/1.0", "orders/2", "orders/2.0"]
+
+
+def test_reader_has_the_fence_of_its_printed_key(clients):
+    hf, rival = clients
+    with rival.shared("orders/1.0") as earlier:
+        grant = under(hf, 1.0, mode="shared")
+    assert grant.fence == earlier.fence != grant.fences["orders/1"]
 
 
 @pytest.mark.parametrize(
-    ("annotation", "is_logged"),
-    [
-        (bool, False),
-        ("bool | None", False),
-        (Annotated[bool, "query"], False),
-        (int, True),
-        (bool | int, True),
-    ],
+    "options", [{"reentrant": True}, {"mode": "shared"}], ids=["reentrant", "reader"]
 )
-def test_bool_is_logged_only_where_a_number_may_take_its_place(annotation, is_logged, caplog):
-    def work(flag, event, dry_run=False):
-        pass
-
-    work.__annotations__ = {"flag": annotation}
-    templates = KeyTemplates(work, "{flag}/{event.live}/{dry_run}")
-    assert templates((True, {"live": True}), {}) == ["True/True/False"]
-    assert len(caplog.messages) == is_logged
+def test_nested_call_with_an_equal_argument_runs_under_its_printed_key(clients, options):
+    hf, rival = clients
+    for outer, inner in [(1.0, 1.0), (1.0, 1), (1, 1.0), ("1.0", 1.0), (1.0, Decimal("1.00"))]:
+        is_held = partial(rival.is_locked, f"orders/{inner}")
+        assert under(hf, outer, partial(under, hf, inner, is_held, **options), **options)
+        assert hf.list_locks().locks == ()
 
 
-def test_warning_does_not_reveal_what_the_text_of_a_value_leaves_out(caplog):
-    assert render(Token("tok_made-up-secret")) == "tok_"
-    assert "an equal value as another text" in caplog.text
-    assert "secret" not in caplog.text
-
-
-def test_each_placeholder_of_each_function_is_logged(caplog):
-    def first(one, two):
-        pass
-
-    def second(one, two):
-        pass
-
-    for function in (first, second, first):
-        KeyTemplates(function, ["a/{one}", "b/{one}/{two}"])((1.0, 2.0), {})
-    assert len(caplog.messages) == 4
-
-
-@pytest.mark.parametrize("way", ["locked", "once", "payment"])
-def test_every_template_of_a_plain_lock_warns_but_the_key_of_once_does_not(
-    holdfast_cluster, way, caplog
+@pytest.mark.parametrize(("outer", "inner"), [("1.0", 1.0), (1, 1.0), (1.0, 1)])
+@pytest.mark.parametrize(
+    "options", [{"reentrant": True}, {"mode": "shared"}], ids=["reentrant", "reader"]
+)
+async def test_nested_call_passes_a_writer_that_waits_for_its_outer_lock(
+    client, outer, inner, options
 ):
+    @client.locked("orders/{number}", wait=None, **options)
+    async def nest(number, work):
+        return await work()
+
+    @client.locked("orders/{number}", wait=None)
+    async def write(number):
+        pass
+
+    async def list_waiters():
+        return (await client.read_lock(f"orders/{outer}")).waiters
+
+    async def nest_behind_a_writer():
+        writer = asyncio.create_task(write(1.0))
+        await until(list_waiters)
+        assert await nest(inner, list_waiters)
+        return [writer]
+
+    async with asyncio.timeout(30):
+        await asyncio.gather(*await nest(outer, nest_behind_a_writer))
+
+
+def test_call_whose_twins_exceed_the_limit_of_a_request_is_told_so(clients):
+    hf, _ = clients
+    templates = [f"{each}/{{number}}" for each in range(33)]
+    assert len(under(hf, 1, templates=templates).keys) == 33
+    with pytest.raises(holdfast.BadRequest, match="more than 64 keys, because 33 of them"):
+        under(hf, 1.0, templates=templates)
+
+
+@pytest.mark.parametrize("way", ["once", "payment"])
+def test_further_key_of_a_handler_has_a_twin_and_its_own_key_has_none(holdfast_cluster, way):
     hf, held = holdfast_cluster.connect_sync(), []
     own, lock = "work/{number}", "stock/{region}"
     decorate = {
-        "locked": lambda: hf.locked(lock),
         "once": lambda: hf.once(own, lock=lock),
         "payment": lambda: hf.payment(
             own, lock=lock, find=lambda *_: None, book=lambda *_, **__: None, resend_for=0
@@ -226,10 +317,10 @@ def test_every_template_of_a_plain_lock_warns_but_the_key_of_once_does_not(
     }[way]()
 
     @decorate
-    def work(number: Decimal, region: Region):
+    def work(number: float, region: Region):
         held.extend(holdfast.current_grant().keys)
         return holdfast.Paid("charge") if way == "payment" else None
 
-    work(Decimal("1.0"), Region.EU)
-    assert held[-1] == "stock/Region.EU"
-    assert ["write {region.value}" in each for each in caplog.messages] == [True]
+    work(1.0, Region.EU)
+    assert held == ["work/1.0", "stock/Region.EU", "stock/eu"]
+    assert [each.key for each in hf.all_closures()] == ["work/1.0"]

@@ -3,6 +3,7 @@
 import unicodedata
 import weakref
 from decimal import Decimal
+from uuid import uuid4
 
 import click
 import pytest
@@ -21,9 +22,9 @@ class Order:
         pass
 
 
-@pytest.fixture(params=["memory://", "sqlite:///{}/locks.db"])
+@pytest.fixture(params=["memory://{name}", "sqlite:///{folder}/locks.db"], ids=["memory", "sqlite"])
 def address(request, tmp_path):
-    return request.param.format(tmp_path)
+    return request.param.format(name=uuid4().hex, folder=tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +72,7 @@ def test_other_texts_with_a_lone_surrogate_are_refused_alike(address):
 
 
 def test_limit_counts_bytes_and_the_number_of_keys_is_checked_before_the_keys():
-    with holdfast.connect_sync("memory://") as hf:
+    with holdfast.connect_sync(f"memory://{uuid4().hex}") as hf:
         assert hf.acquire_lock("\u00eb" * 256)
         with pytest.raises(holdfast.BadRequest, match="longer than 512 bytes"):
             hf.acquire_lock("\u00eb" * 256 + "a")
@@ -93,7 +94,7 @@ def test_zero_with_a_huge_exponent_keeps_its_key():
 
 def test_key_with_the_address_of_an_object_can_be_read_but_not_acquired():
     order = Order()
-    with holdfast.connect_sync("memory://") as hf:
+    with holdfast.connect_sync(f"memory://{uuid4().hex}") as hf:
         for value in (order, [order], order.ship, lambda: None, weakref.ref(order), iter(())):
             with pytest.raises(holdfast.BadRequest, match=r"address of an object.*order\.id"):
                 hf.acquire_lock(f"orders/{value}")

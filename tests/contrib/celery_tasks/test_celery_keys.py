@@ -9,7 +9,6 @@ from celery import Celery
 
 import holdfast
 from holdfast.contrib.celery import LockedTask, OnceTask, client_of
-from holdfast.keys import key_twins
 
 BASES = pytest.mark.parametrize(
     "options", [{"base": LockedTask}, {"base": OnceTask, "once": "work"}], ids=["locked", "once"]
@@ -45,11 +44,9 @@ def test_task_takes_a_key_once_that_two_items_of_its_message_give(define, option
 
 
 @BASES
-def test_task_warns_of_a_value_with_an_equal_twin(define, options, caplog, monkeypatch):
-    monkeypatch.setattr(key_twins, "_reported", set())
+def test_task_also_locks_the_plain_form_of_a_value(define, options):
     task = define(list_accounts, lock="accounts/{event.payer}", **options)
-    assert task.apply([{"payer": Decimal("7.0")}]).get() == ["accounts/7.0"]
-    assert "{event.payer} as '7.0', but an equal value as '7'" in caplog.text
+    assert task.apply([{"payer": Decimal("7.0")}]).get() == ["accounts/7.0", "accounts/7"]
 
 
 def test_generated_default_of_a_model_in_a_dict_is_refused(define):
