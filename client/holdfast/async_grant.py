@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.grant import Grant, hold_of
 from holdfast.keys.key_twins import is_one_key, select_with_twins
-from holdfast.keys.key_validation import check_encodable, describe_keys, to_key_tuple
+from holdfast.keys.key_validation import describe_keys, to_key_tuple
+from holdfast.keys.request_checks import check_encodable
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.mistakes import detect_unawaited_calls
 

@@ -62,12 +62,12 @@ def _find_plain_text_by_parts(whole: object, text: str) -> str:
     """Return the plain text of a container or a record. Only bools and exact numbers have a form that is safe to replace in it."""
     replacements = {}
     for part in list_parts(whole, whole.__class__):
-        kind = type(part)  # `isinstance` would evaluate a lazy object
+        kind: Any = type(part)  # `isinstance` would evaluate a lazy object
         if kind in PLAIN_TYPES or not (issubclass(kind, (str, *_SCALARS)) and is_shown(part, text)):
             continue
         plain = _find_plain_scalar(part)
         render = repr if repr(part) in text else str
-        if kind in (bool, Fraction) or (kind is Decimal and _is_shortest(part)):
+        if kind in (bool, Fraction) or (type(part) is Decimal and _is_shortest(part)):
             replacements[repr(part)] = repr(plain)
         elif render(plain) != render(part):
             raise NoPlainText(
@@ -127,9 +127,10 @@ def _find_plain_number(number: Any) -> Any:
         except AttributeError, TypeError:  # such as numpy's `timedelta64`
             return number
     if isinstance(number, Complex) and not isinstance(number, Real):
-        if number.imag:
-            return complex(number.real + 0.0, number.imag)  # the sum has no negative zero
-        number = number.real
+        pair = complex(number)
+        if pair.imag:
+            return complex(pair.real + 0.0, pair.imag)  # the sum has no negative zero
+        number = pair.real
     if not hasattr(number, "as_integer_ratio") or (isinstance(number, Decimal) and number.is_nan()):
         return number
     if isinstance(number, Decimal) and number.is_finite() and abs(number.adjusted()) > _DIGITS_MAX:

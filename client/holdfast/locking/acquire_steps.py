@@ -23,7 +23,8 @@ from holdfast.errors import (
     Unreachable,
 )
 from holdfast.grant import wrap_hold
-from holdfast.keys.key_validation import check_encodable, check_keys_to_acquire, describe_keys
+from holdfast.keys.key_validation import describe_keys
+from holdfast.keys.request_checks import check_encodable, check_keys_to_acquire
 from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.hold import NO_HOOKS

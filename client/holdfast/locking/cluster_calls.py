@@ -30,7 +30,7 @@ from holdfast.errors import (
     Unreachable,
     Unsuitable,
 )
-from holdfast.keys.key_validation import check_encodable, check_stored_key
+from holdfast.keys.request_checks import check_encodable, check_stored_key
 from holdfast.portable import HIGH_FLOOR_ADVICE, ImportOutcome
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import MalformedResponseError, decode_response
