@@ -23,7 +23,6 @@ import pytest
 from celery import Celery
 
 import holdfast
-from holdfast.blocking.lock import BlockingLock
 from holdfast.contrib import celery
 from interruption.local_nodes import TTL_SECONDS, LocalNodes, local_nodes
 
@@ -176,7 +175,7 @@ class Interrupter:
         code = frame.f_code
         if event == "c_call" and getattr(function, "__qualname__", "") in NEVER_WAITING:
             return
-        if _can_be_interrupted(frame, event) and not _is_start_of_callers_exit(frame, event):
+        if _can_be_interrupted(frame, event):
             stack = _stack_of(frame)
             if (event, stack) not in self._visited:
                 self._visited.add((event, stack))
@@ -191,12 +190,6 @@ def _stack_of(frame: FrameType | None) -> tuple[object, ...]:
         stack += frame.f_code.co_qualname, frame.f_lasti
         frame = frame.f_back
     return tuple(stack)
-
-
-def _is_start_of_callers_exit(frame: FrameType, event: str) -> bool:
-    """Return whether the caller's own `with` is about to run `__exit__`, which no context manager in Python can guard."""
-    is_exit = event == "call" and frame.f_code is BlockingLock.__exit__.__code__
-    return is_exit and frame.f_back is not None and frame.f_back.f_code.co_filename == __file__
 
 
 def _can_be_interrupted(frame: FrameType, event: str) -> bool:

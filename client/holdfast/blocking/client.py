@@ -54,6 +54,7 @@ from holdfast.options import (
 )
 from holdfast.runtime import forks
 from holdfast.runtime.background import find_running_task
+from holdfast.runtime.blocks import GuardedBlock
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.docstrings import share_docstring
@@ -128,7 +129,7 @@ def connect_sync(
     )
 
 
-class Client(BlockingClusterCalls):
+class Client(BlockingClusterCalls, GuardedBlock["LoopThread"]):
     """A thread-safe, fork-safe blocking lock client. Create one with `connect_sync`."""
 
     def __init__(self, settings: Settings, ports: Callable[[], Ports] = Ports) -> None:
@@ -465,10 +466,19 @@ class Client(BlockingClusterCalls):
             raise ClientClosed("the client was closed")
         return self
 
-    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
-        if (thread := self._loop_thread_if_running()) is not None:
-            thread.core.sessions.has_failed = is_work_failure(exc)
+    def _find_use(self) -> LoopThread | None:
+        return self._loop_thread_if_running()
+
+    def _end_use(self, use: LoopThread | None, error: BaseException | None) -> None:
+        if use is not None:
+            use.core.sessions.has_failed = is_work_failure(error)
         self.close()
+
+    def _finish_use(self, use: LoopThread, error: BaseException | None) -> None:
+        self._is_closed = True
+        use.core.sessions.has_failed = is_work_failure(error)
+        use.core.sessions.closing_caller = self._find_caller()
+        use.begin_stop()
 
     @share_docstring(AsyncClient.aclose)
     def close(self) -> None:

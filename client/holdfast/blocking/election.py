@@ -15,6 +15,7 @@ from holdfast.election import (
 )
 from holdfast.grant import hold_of
 from holdfast.options import campaign_keywords
+from holdfast.runtime.blocks import GuardedBlock
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.mistakes import NotACondition
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from holdfast.blocking.grant import BlockingGrant
     from holdfast.blocking.lock import BlockingLock
     from holdfast.blocking.loop_thread import LoopThread
+    from holdfast.lock import LockEntry
     from holdfast.options import HoldKeywords
 
 
@@ -77,7 +79,7 @@ class BlockingElection(NotACondition):
         )
 
 
-class BlockingCampaign(NotACondition):
+class BlockingCampaign(NotACondition, GuardedBlock["LockEntry"]):
     """A context manager that waits for leadership on entry and resigns on exit."""
 
     _truth_remedy = CAMPAIGN_REMEDY
@@ -87,10 +89,21 @@ class BlockingCampaign(NotACondition):
         self._lock = lock
 
     def __enter__(self) -> BlockingLeadership:
-        return BlockingLeadership(_loop_thread_of(self._client), self._lock.__enter__())
+        thread, grant = _loop_thread_of(self._client), self._lock.__enter__()
+        try:
+            return BlockingLeadership(thread, grant)
+        except BaseException as error:
+            self._lock.__exit__(type(error), error, None)
+            raise
 
-    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
-        self._lock.__exit__(exc_type, exc, tb)
+    def _find_use(self) -> LockEntry | None:
+        return self._lock._find_use()  # noqa: SLF001 - a campaign's block is that of its lock
+
+    def _end_use(self, use: LockEntry | None, error: BaseException | None) -> None:
+        self._lock._end_use(use, error)  # noqa: SLF001 - as above
+
+    def _finish_use(self, use: LockEntry, error: BaseException | None) -> None:
+        self._lock._finish_use(use, error)  # noqa: SLF001 - as above
 
 
 @share_docstring(Leadership)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 class LockScope:
     """Runs a function that may acquire a lock, and guarantees that the lock is released when the function ends.
 
-    A `with` statement cannot promise that, because a signal handler can raise before the first statement of `__exit__`.
+    Its `try` covers the whole call, so it needs no `GuardedBlock` against the exception of a signal handler.
     """
 
     __slots__ = ("_driver", "_hold", "grant")

@@ -12,6 +12,7 @@ from holdfast.blocking.calling_task import acts_for_task
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
 from holdfast.lock import Lock, LockEntry, SharableLock
 from holdfast.options import Inherited, override_wait, refuse_acquire_arguments
+from holdfast.runtime.blocks import GuardedBlock
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
 
@@ -38,7 +39,7 @@ def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, Threa
 
 
 @share_docstring(Lock)
-class BlockingLock[G: Grant](SharableLock):
+class BlockingLock[G: Grant](SharableLock, GuardedBlock[LockEntry]):
     """A lock for `with`, created by `Client.lock`."""
 
     _truth_remedy = "it acquires nothing until it is entered; write `with client.lock(key):` or `if client.acquire_lock(key):`"
@@ -73,7 +74,7 @@ class BlockingLock[G: Grant](SharableLock):
     @share_docstring(Lock.release)
     def release(self, *, failed: bool = False) -> None:
         """Release the lock, from any thread."""
-        self.__exit__(None, None, None, self._prepare_release(self._find_caller(), failed=failed))
+        self._leave(self._prepare_release(self._find_caller(), failed=failed), None)
 
     def _find_caller(self) -> object:
         return self._client._find_caller()  # noqa: SLF001 - the client's interface for its locks
@@ -104,24 +105,27 @@ class BlockingLock[G: Grant](SharableLock):
             return reentries.grants[entry]  # type: ignore[no-any-return]  # as below
         return entry.hold.grant  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
 
-    def __exit__(
-        self,
-        exc_type: object,
-        exc: BaseException | None,
-        tb: object,
-        entry: LockEntry | None = None,
-    ) -> None:
+    def _find_use(self) -> LockEntry | None:
+        return self._find_entry(self._find_caller)
+
+    def _end_use(self, use: LockEntry | None, error: BaseException | None) -> None:
+        if use is None:
+            raise RuntimeError("the lock was not entered")
+        del self._entries[use]
+        use.driver.exit_block(use.hold, use, error)
+
+    def _finish_use(self, use: LockEntry, error: BaseException | None) -> None:
+        self._entries.pop(use, None)
+        use.driver.finish_release(use.hold, use, error)
+
+    def _leave(self, entry: LockEntry | None, error: BaseException | None) -> None:
+        """End a use that the caller has chosen, as the exit of a block would."""
         try:
-            if (entry := entry or self._find_entry(self._find_caller)) is not None:
-                del self._entries[entry]
-                entry.driver.exit_block(entry.hold, entry, exc)
-                return
+            self._end_use(entry, error)
         except BaseException:
-            if (entry := entry or self._find_entry(self._find_caller)) is not None:
-                self._entries.pop(entry, None)
-                entry.driver.finish_release(entry.hold, entry, exc)
+            if entry is not None:
+                self._finish_use(entry, error)
             raise
-        raise RuntimeError("the lock was not entered")
 
     def __reduce__(
         self,

@@ -74,6 +74,7 @@ class LoopThread:
         self.guard: WriteGuard = ports.guard if isinstance(ports, GuardedPorts) else WriteGuard()
         self.is_stopped: bool = False
         self._calls: set[CrossThreadCall] = set()
+        self._ending: asyncio.Task[None] | None = None
         self._has_ended = False
         self._end_reason = CLOSED_MESSAGE
         self._runs_on: threading.Thread | None = None
@@ -223,11 +224,14 @@ class LoopThread:
             self.is_stopped = True
             if self._host is self:
                 self.driver.close()
+        if self._ending is None:  # also if an earlier call was interrupted
             self.call_soon(self._start_shutdown, threading.current_thread())
         return True
 
     def _start_shutdown(self, closing: threading.Thread) -> None:
         """Close the client on its loop, and then stop the loop."""
+        if self._ending is not None:
+            return
         self.core.sessions.closing_thread = closing
         self._ending = self._loop.create_task(self.client.aclose(), name="holdfast: close")
         self._ending.add_done_callback(lambda _: self._end())

@@ -33,20 +33,13 @@ class BlockingTransactionLock[G: Grant](BlockingLock[G]):
             block.begin(entry.hold, entry)
         except BaseException as error:
             if entry in self._entries:
-                super().__exit__(type(error), error, None, entry)
+                self._leave(entry, error)
             raise
         return grant
 
-    def __exit__(
-        self,
-        exc_type: object,
-        exc: BaseException | None,
-        tb: object,
-        entry: LockEntry | None = None,
-    ) -> None:
+    def _end_use(self, use: LockEntry | None, error: BaseException | None) -> None:
         try:
-            entry = entry or self._find_entry(self._find_caller)
-            if entry is not None:
-                run_flow(keeping.release_lenders(entry.hold, entry), self._client)
+            if use is not None:
+                run_flow(keeping.release_lenders(use.hold, use), self._client)
         finally:
-            super().__exit__(exc_type, exc, tb, entry)
+            super()._end_use(use, error)

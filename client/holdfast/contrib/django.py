@@ -129,7 +129,8 @@ class LockedCommand(BaseCommand):
         """Release the lock only after every override of `execute` has returned, because an override may commit."""
         outer = self._lock_stack, self._is_locked
         try:
-            with ExitStack() as self._lock_stack:
+            self._lock_stack = stack = ExitStack()
+            with stack, stack:  # the outer exit finishes an inner one that a signal has interrupted
                 self._is_locked = False
                 output = execute(*args, **options)
                 refuse_unstarted_work(execute, output, "run it to its end inside handle")

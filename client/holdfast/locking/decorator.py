@@ -11,14 +11,14 @@ from holdfast.grant import running_grant
 from holdfast.keys.key_templates import KeyTemplates
 from holdfast.locking.flows import Acquire
 from holdfast.options import SkippableOptions, lock_options, option_values
+from holdfast.runtime.blocks import guarded_contextmanager
 from holdfast.runtime.durations import to_seconds
 from holdfast.runtime.functions import unwrap_bound_method
 from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Generator, Sequence
 
-    from holdfast.grant import Grant
     from holdfast.locking.flows import Call, Flow
     from holdfast.options import CallbackWrapper, LockKeywords, LockOptions
 
@@ -89,12 +89,17 @@ def lock_context_manager(
     """Wrap a `contextmanager` function, so that its own code and the caller's block run under the lock."""
 
     @functools.wraps(function)
-    def run(*args: object, **kwargs: object) -> Iterator[object]:
-        lock = make_lock(*locked.bind(args, kwargs))
-        with lock as grant, _expose_grant(grant), function(*args, **kwargs) as value:
-            yield value
+    def run(*args: object, **kwargs: object) -> Generator[object]:
+        outer = running_grant.get()
+        with make_lock(*locked.bind(args, kwargs)) as grant:
+            try:
+                running_grant.set(grant)
+                with function(*args, **kwargs) as value:
+                    yield value
+            finally:  # not `reset`, as a framework may leave a block in another context
+                running_grant.set(outer)
 
-    return contextlib.contextmanager(run)
+    return guarded_contextmanager(run)
 
 
 def lock_async_context_manager(
@@ -106,20 +111,13 @@ def lock_async_context_manager(
 
     @functools.wraps(function)
     async def run(*args: object, **kwargs: object) -> AsyncIterator[object]:
+        outer = running_grant.get()
         async with make_lock(*locked.bind(args, kwargs)) as grant:
-            with _expose_grant(grant):
+            try:
+                running_grant.set(grant)
                 async with function(*args, **kwargs) as value:
                     yield value
+            finally:
+                running_grant.set(outer)
 
     return contextlib.asynccontextmanager(run)
-
-
-@contextlib.contextmanager
-def _expose_grant(grant: Grant) -> Iterator[None]:
-    """Make `grant` the result of `current_grant`. It uses no `reset`, as a framework may leave a block in another context."""
-    outer = running_grant.get()
-    running_grant.set(grant)
-    try:
-        yield
-    finally:
-        running_grant.set(outer)

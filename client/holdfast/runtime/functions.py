@@ -12,6 +12,8 @@ import inspect
 from annotationlib import Format
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from holdfast.runtime.blocks import guarded_contextmanager
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
@@ -91,6 +93,7 @@ def find_wrapped_context_manager_kind(function: Callable[..., object]) -> str | 
 
 _CONTEXT_MANAGER_KINDS: Final[dict[object, str]] = {
     contextlib.contextmanager(cast("Any", print)).__code__: "blocking",
+    guarded_contextmanager(cast("Any", print)).__code__: "blocking",
     contextlib.asynccontextmanager(cast("Any", print)).__code__: "async",
 }
 """The code that all functions share which these decorators return."""

@@ -32,7 +32,6 @@ from unittest.mock import patch
 
 import holdfast
 from holdfast.blocking import direct_stream, loop_thread, thread_streams
-from holdfast.blocking.lock import BlockingLock
 from holdfast.options import build_hooks
 from holdfast.sessions import holds
 from holdfast.settings import Ports, Settings
@@ -315,13 +314,9 @@ class _Run:
 
         def on_event(frame: FrameType, event: str, _: object) -> None:
             nonlocal left
-            caller = frame.f_back.f_code.co_filename if frame.f_back else ""
-            # No context manager can guard the start of its `__exit__` (docs/guide/limitations.md).
-            is_unguarded = frame.f_code is BlockingLock.__exit__.__code__ and event == "call"
             is_place = event in ("call", "c_return") and _is_traced(frame.f_code.co_filename)
             is_wait = frame.f_code is ScheduledQueue.get.__code__ and event in ("call", "return")
-            is_skipped = is_at_wait or (is_unguarded and caller == __file__)
-            if (is_place and not is_skipped) or is_wait:
+            if (is_place and not is_at_wait) or is_wait:
                 left -= 1
                 if left < 0 and not _is_closing_generator(frame):
                     sys.setprofile(None)

@@ -1,0 +1,149 @@
+"""`GuardedBlock`, the base of the context managers that let go of their keys even if a signal handler interrupts their exit.
+
+Python runs a pending handler at the first instruction of a function, which no `try` can cover:
+
+    time 0  the body of `with lock:` ends, and the statement calls `__exit__`
+    time 1  SIGALRM's handler raises before the first line of `__exit__` has run
+    time 2  the program handles the exception, and the client renews the lock for ever
+
+So each lookup of `__exit__` returns an `_ExitCall` of its own. When that is called, code in C hands the interpreter the only
+reference to a `partial`, which therefore dies as soon as the call ends. A weak reference reports that death, unless the first line
+has removed it. A traceback cannot delay the report, because no frame refers to the `partial`.
+
+Invariant: only a *call* of `__exit__` ends a block. One that is dropped, as after `ExitStack.pop_all`, may belong to running work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+
+class _ExitCall(partial[Any]):
+    """The `__exit__` of one `with` statement. As a `partial`, it returns the function to which the call goes."""
+
+    __slots__ = ("watch",)  # cleared before the `partial`, so a dropped instance reports nothing
+
+    watch: object
+
+    __call__ = property(partial.__call__)
+
+    def __getattribute__(self, name: str) -> object:
+        """Pass for the plain method. A debugger that looked up `__call__` here would otherwise end the block."""
+        return getattr(super().__getattribute__("args")[-1], name)
+
+
+class _ExitDescriptor:
+    def __get__(self, block: Any, owner: type[Any]) -> object:
+        if block is None:  # as for `ExitStack`
+            return owner._exit  # noqa: SLF001 - the descriptor is part of `GuardedBlock`
+        first: dict[None, object] = {}
+        call = _ExitCall(first.pop, None, block._exit)  # noqa: SLF001 - a second call gets the plain method
+        first[None] = watched = partial(block._exit_watched, weakref.proxy(call))  # noqa: SLF001 - as above
+        call.watch = weakref.ref(watched, block._finish_skipped_exit)  # noqa: SLF001 - as above
+        return call
+
+
+class GuardedBlock[U]:
+    """A base class that provides `__exit__`. `U` is one use of the context manager, from its entry to its exit.
+
+    A subclass's `__enter__` must make no call after it has acquired anything, except inside a `try` that gives it back.
+    """
+
+    def _find_use(self) -> U | None:
+        """Return the use that the caller's block ends, or None if there is none."""
+        raise NotImplementedError
+
+    def _end_use(self, use: U | None, error: BaseException | None) -> bool | None:
+        """End `use`, whose body has raised `error`, and return the result of `__exit__`."""
+        raise NotImplementedError
+
+    def _finish_use(self, use: U, error: BaseException | None) -> None:
+        """Let go of what `use` still holds, because `_end_use` has raised or was skipped. This is safe to repeat."""
+        raise NotImplementedError
+
+    def _exit(self, exc_type: object, exc: BaseException | None, tb: object) -> bool | None:
+        return self._exit_watched(None, exc_type, exc, tb)
+
+    def _exit_watched(
+        self, call: _ExitCall | None, _type: object, error: BaseException | None, _tb: object
+    ) -> bool | None:
+        use = None
+        if call is not None:
+            del call.watch  # no handler can run between this and the `try`
+        try:
+            use = self._find_use()
+            return self._end_use(use, error)
+        except BaseException:
+            if use is not None or (use := self._find_use()) is not None:
+                self._finish_use(use, error)
+            raise
+
+    def _finish_skipped_exit(self, _watch: object) -> None:
+        """End the caller's use as failed, because the outcome of its body is unknown."""
+        if (use := self._find_use()) is not None:
+            self._finish_use(use, InterruptedError("a signal has interrupted the end of the block"))
+
+    if TYPE_CHECKING:
+
+        def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None: ...
+
+    else:
+        __exit__ = _ExitDescriptor()
+
+
+class _GeneratorBlock(GuardedBlock["Generator[Any]"], contextlib.ContextDecorator):
+    """A context manager of `contextlib` whose generator is closed if its entry or its exit is interrupted."""
+
+    def __init__(self, start: Callable[[], Generator[Any]]) -> None:
+        self._start = start
+        self._generator = generator = start()
+        self._manager = contextlib.contextmanager(lambda: generator)()
+        self._is_entered = False
+
+    def __enter__(self) -> object:
+        if self._is_entered:
+            raise RuntimeError("this context manager was entered before; call its function again")
+        self._is_entered = True
+        try:
+            return self._manager.__enter__()
+        except BaseException:
+            self._generator.close()
+            raise
+
+    def _find_use(self) -> Generator[Any]:
+        return self._generator
+
+    def _end_use(self, use: Generator[Any] | None, error: BaseException | None) -> bool | None:
+        if error is None:
+            return self._manager.__exit__(None, None, None)
+        return self._manager.__exit__(type(error), error, error.__traceback__)
+
+    def _finish_use(self, use: Generator[Any], error: BaseException | None) -> None:
+        use.close()
+
+    def __call__(self, function: Any) -> Any:
+        """Decorate `function`, so that each of its calls runs in a new block."""
+
+        @functools.wraps(function)
+        def run(*args: object, **kwargs: object) -> object:
+            with _GeneratorBlock(self._start):
+                return function(*args, **kwargs)
+
+        return run
+
+
+def guarded_contextmanager(function: Callable[..., Generator[Any]]) -> Callable[..., Any]:
+    """Like `contextlib.contextmanager`, for a generator that holds a key while it is suspended."""
+
+    @functools.wraps(function)
+    def create_block(*args: object, **kwargs: object) -> object:
+        return _GeneratorBlock(partial(function, *args, **kwargs))
+
+    return create_block
