@@ -223,7 +223,7 @@ def test_random_operations_with_disk_store_and_limit_changes_match_the_reference
         # Four keys never exceed the shipped sizes. A negative allowance leaves the deletions to large entries.
         monkeypatch.setattr(done_records, "EXPIRIES_PER_ENTRY", (16, 0, -6, -6)[seed % 4])
         monkeypatch.setattr(stored_records, "READ_AHEAD_RECORDS", (1, 2, 256)[seed % 3])
-        monkeypatch.setattr(scanning, "STORED_KEYS_PER_STEP", (1, 2, 256)[seed % 3])
+        monkeypatch.setattr(scanning, "KEYS_PER_STEP", (1, 2, 256)[seed % 3])
         limits = (WIDE, WIDE, TIGHT, FEW_RECORDS, FEW_BYTES)[seed % 5]
         met += walk(seed, limits, store_walk_operation, STORED_RECORDS_LEVEL, 1 + seed % 7 * 6)
     assert cases_of(MET_AT_LEVEL_7) - set(met) == set()
@@ -297,7 +297,7 @@ def test_verification_periods_restores_and_imports_match_the_reference_model(
     for seed in range(12):
         monkeypatch.setattr(attempts, "KEPT_BYTES_MIN", (6, 1 << 20)[seed % 2])
         monkeypatch.setattr(done_records, "EXPIRIES_PER_ENTRY", (16, -1, -1)[seed % 3])
-        monkeypatch.setattr(scanning, "STORED_KEYS_PER_STEP", (1, 2, 256)[seed % 3])
+        monkeypatch.setattr(scanning, "KEYS_PER_STEP", (1, 2, 256)[seed % 3])
         monkeypatch.setattr(verification, "PERIODS_MAX", (1, 2, 100)[seed % 3])
         limits = (WIDE, WIDE, FEW_BYTES, FEW_RECORDS, replace(WIDE, in_doubt_max=2))[seed % 5]
         met += walk_with_missing_records(seed, limits)

@@ -21,6 +21,8 @@ Mistakes to avoid:
   `State.move_deadline`.
 * Changing `closures` or `recoveries` without calling `State.note_changed_closure`. Listings of open keys read an index
   (`once/open_keys.py`) that no decision uses. Locks would still work, but the reconciler could miss the key.
+* Giving a free key a holder or a record without an event. Listings and exports learn of new keys from the event log
+  (`queries/key_index.py`), and would miss the key.
 * Adding a field to an operation without adding it to `FIELD_LEVELS` (`formats/levels.py`). The field's encoding follows from that
   entry, and so does the format level that keeps it from nodes that cannot read it.
 * Rewording the refusal of an acquire. The table stores that text to answer repeats of the request, so nodes of two releases would

@@ -44,6 +44,7 @@ from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.operations import Entry, Malformed, Operation, Origin, RenewSession
 from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, TableOutcome
 from holdfast.table.queries import views
+from holdfast.table.queries.key_index import drop_idle_indexes
 from holdfast.table.queries.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
 from holdfast.table.redis import lease_rules, redis_migration, redis_rules
 from holdfast.table.rules import holder_rules, lock_rules, operator_rules
@@ -185,6 +186,8 @@ class Machine:
             # No pause after each operation: an entry has at most 64, and a long one pauses by itself.
         state.deadlines.sweep()
         state.shard_if_large()
+        if state.key_indexes:
+            drop_idle_indexes(state.key_indexes, state.cluster_time_ms)
 
     def raise_level(self, level: int) -> Steps:
         """Migrate the state to a higher format level."""
@@ -307,7 +310,7 @@ class Machine:
     ) -> tuple[list[LockView], str | None]:
         """Return a sorted page of keys in use, and the cursor for the next page or None.
 
-        This scans all keys without pausing. A node must step through a `KeyPageScan` instead.
+        This may sort all keys without pausing. A node must step through a `KeyPageScan` instead.
         """
         keys, following = self.list_keys(IN_USE, prefix, after, limit)
         return [self.lock(key) for key in keys], following

@@ -33,6 +33,7 @@ from holdfast.table.limits.definitions import NODE_CHARS_MAX, ORIGINS_MAX, Limit
 from holdfast.table.once.open_keys import OpenKeyIndex
 from holdfast.table.operations import Origin
 from holdfast.table.outcomes import Ended, StoredCheckpoint, StoredClosedBy, TableOutcome
+from holdfast.table.queries.key_index import KeyIndex
 from holdfast.table.readers import ReaderIndex
 from holdfast.table.redis.redis_keys import RedisKeyspace
 from holdfast.table.refused_acquires import RefusedAcquires
@@ -136,6 +137,7 @@ class State:
         "history",
         "holds",
         "is_behind",
+        "key_indexes",
         "last_term",
         "last_token",
         "level",
@@ -188,6 +190,7 @@ class State:
         self.closures: dict[str, Closure] = {}
         self.recoveries: dict[str, Closure] = {}  # the doubts that running attempts have inherited
         self.open_keys: OpenKeyIndex | None = None  # derived; see `open_keys.py`
+        self.key_indexes: dict[object, KeyIndex] = {}  # derived; see `key_index.py`
         self.generations: OrderedDict[str, tuple[int, int]] = OrderedDict()  # with their deadlines
         self.periods: Mapping[str, VerificationPeriod] = {}  # see `verification.py`
         self.cluster_id: str | None = None  # see `succession.py`

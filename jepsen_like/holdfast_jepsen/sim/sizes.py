@@ -32,7 +32,7 @@ from holdfast.table.formats import stored_records
 from holdfast.table.limits import room
 from holdfast.table.limits.definitions import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
 from holdfast.table.once import attempts, done_records, generations, open_keys
-from holdfast.table.queries import scanning
+from holdfast.table.queries import key_index, scanning
 from holdfast.table.rules import deadlocks as blocking
 from holdfast.table.rules import lock_rules
 from holdfast_coordinator.node import batch_delay, batcher, forwarding, node, node_store, orphans
@@ -78,7 +78,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((event_log,), "EVENT_BLOCK_KEYS", (1, 20, SHIPPED)),
     ((blocking,), "DEADLOCK_STEPS_MAX", (1, SHIPPED)),
     ((acquire_request,), "RETAINED_OUTCOMES_MAX", (1, 3, SHIPPED)),
-    ((scanning, open_keys), "KEYS_PER_STEP", (1, SHIPPED)),
+    ((scanning, open_keys, key_index), "KEYS_PER_STEP", (1, SHIPPED)),
     ((scanning,), "RECORDS_PER_STEP", (1, SHIPPED)),
     ((transport,), "FRAME_TARGET_BYTES", (1, 500, SHIPPED)),
     ((peer_connection,), "SEND_BUFFER_HIGH_BYTES", (4_000, SHIPPED)),

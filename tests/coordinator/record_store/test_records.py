@@ -28,7 +28,7 @@ def test_lock_table_gives_the_same_results_with_records_in_rocksdb_and_in_memory
     tmp_path, monkeypatch, seed
 ):
     monkeypatch.setattr("holdfast.table.formats.stored_records.READ_AHEAD_RECORDS", 3)
-    monkeypatch.setattr("holdfast.table.queries.scanning.STORED_KEYS_PER_STEP", 3)
+    monkeypatch.setattr("holdfast.table.queries.scanning.KEYS_PER_STEP", 3)
     rng = random.Random(seed)  # noqa: S311 - seeded test data
     node = StoredNode(tmp_path, Limits(previous_max=5, unclean_max=6))
     keys = [f"{prefix}/{number}" for prefix in ("a", "ü", "\U0001f4b3") for number in range(12)]

@@ -255,8 +255,7 @@ def test_snapshot_keeps_the_origin_of_a_doubt_and_stores_an_own_one_without_the_
 def test_paged_export_lists_each_lasting_record_once_while_keys_and_the_store_change(
     seed, monkeypatch
 ):
-    monkeypatch.setattr(scanning, "KEYS_PER_STEP", 3)
-    monkeypatch.setattr(scanning, "STORED_KEYS_PER_STEP", 2)
+    monkeypatch.setattr(scanning, "KEYS_PER_STEP", 2)
     rng = random.Random(seed)  # noqa: S311 -- reproducible
     store, lasting = Store(), [f"k{number:02}" for number in range(16)]
     store.load(*(rng.choice((done, in_doubt))(key) for key in lasting))

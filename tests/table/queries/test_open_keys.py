@@ -1,4 +1,4 @@
-"""Tests that the index of open keys lists the same keys as a full scan, at a cost independent of the keys not yet due."""
+"""Tests that the indexes of listings give the same keys as a full scan, at a cost independent of the keys on other pages."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import random
 import pytest
 
 from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.table import event_log
 from holdfast.table.containers import sorted_keys
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.incarnations import begin_incarnation, incarnation_of
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.once import open_keys
+from holdfast.table.once.import_rules import WITH_RECORD
 from holdfast.table.operations import (
     Acquire,
     Attempt,
@@ -30,8 +32,9 @@ from holdfast.table.operations import (
     SetVerification,
     Terms,
 )
-from holdfast.table.queries import scanning
-from holdfast.table.queries.scanning import KeyPageScan, closed_key_filter
+from holdfast.table.queries import key_index, scanning
+from holdfast.table.queries.scanning import IN_USE, KeyPageScan, closed_key_filter
+from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 
 KEYS = [f"{prefix}/{number}" for prefix in "ab" for number in range(8)]
 
@@ -155,3 +158,84 @@ def test_page_and_cursor_omit_the_keys_that_the_caller_may_not_read():
     kind = closed_key_filter("doubts")._replace(has=lambda _, key: key in ("a/5", "b/7"))
     assert table.machine.list_keys(kind, "", None, 2) == (["a/5"], "a/5")
     assert table.machine.list_keys(kind, "", "a/5", 2) == (["b/7"], None)
+
+
+LISTINGS = {
+    "locks": IN_USE,
+    "export": WITH_RECORD,
+    **{str(by): closed_key_filter(by) for by in (None, "done", "delay")},
+}
+
+
+def read_all_pages(machine, kind, limit):
+    keys, after = machine.list_keys(kind, "", None, limit)
+    while after is not None:
+        page, after = machine.list_keys(kind, "", after, limit)
+        keys += page
+    return keys
+
+
+def flush_records(machine):
+    machine.state.records.expects_store = True
+    machine.attach_store(MemoryRecordStore.build(machine.state.records))
+
+
+@pytest.mark.parametrize(("slack", "blocks"), [(0, 100), (10**9, 100), (10**9, 1)])
+def test_every_listing_has_the_matching_keys_while_its_index_follows_the_events(
+    monkeypatch, slack, blocks
+):
+    monkeypatch.setattr(event_log, "EVENT_BLOCK_RECORDS", 3)
+    monkeypatch.setattr(scanning, "KEYS_PER_STEP", 2)
+    monkeypatch.setattr(key_index, "KEYS_PER_STEP", 3)
+    monkeypatch.setattr(key_index, "EVENTS_PER_STEP", 2)
+    monkeypatch.setattr(key_index, "OUTDATED_SLACK", slack)
+    table, rng = Table(), random.Random(slack + blocks)  # noqa: S311 - a seeded walk
+    state = table.machine.state
+    state.event_log.blocks_max = blocks
+    flush_records(table.machine)
+    for _ in range(500):
+        change_at_random(table, rng)
+        if rng.random() < 0.03:
+            table.do(ImportRecords((PortableRecord(rng.choice(KEYS), generation=1),), 0, "", "o"))
+        if rng.random() < 0.05:
+            flush_records(table.machine)
+        for kind in rng.sample(list(LISTINGS.values()), 2):
+            expected = [key for key in KEYS if kind.has(state, key)]
+            assert read_all_pages(table.machine, kind, 3) == expected
+
+
+@pytest.mark.parametrize("name", ["locks", "export", "None", "done"])
+def test_pages_of_a_listing_together_read_each_key_a_few_times(monkeypatch, name):
+    """The keys are stored results, results in memory, pending keys and held locks, so some of them never match."""
+    monkeypatch.setattr(scanning, "KEYS_PER_STEP", 10)
+    table, count, reads = Table(), 100, []
+    table.do(OpenSession("s", 60_000))
+    for prefix in "ab":
+        flush_records(table.machine)
+        done = [PortableRecord(f"{prefix}/{each}", "d", "r", 60_000) for each in range(count)]
+        table.do(ImportRecords(tuple(done), 0, "", "ivan"))
+    table.load([f"c/{each}" for each in range(count)], 60_000)
+    for each in range(count):
+        table.do(Acquire((f"d/{each}",), "s"))
+    iterate, indexes = key_index.KeyIndex.iterate_from, set()
+
+    def count_reads(index, first):
+        indexes.add(index)
+        return (reads.append(key) or key for key in iterate(index, first))
+
+    monkeypatch.setattr(key_index.KeyIndex, "iterate_from", count_reads)
+    keys = read_all_pages(table.machine, LISTINGS[name], 10)
+    assert len(keys) == {"locks": count, "done": 2 * count}.get(name, 3 * count)
+    assert len(indexes) == 1
+    assert len(reads) <= 3 * 4 * count
+
+
+def test_index_of_a_listing_is_dropped_when_nobody_has_read_it_for_a_minute():
+    table = Table()
+    table.load(KEYS, None)
+    assert table.list_keys("", None) == KEYS
+    table.do(OpenSession("s", 1_000))
+    assert table.machine.state.key_indexes
+    while table.machine.cluster_time_ms <= key_index.IDLE_MS_MAX:
+        table.do(OpenSession("s", 1_000), 1_000)
+    assert not table.machine.state.key_indexes

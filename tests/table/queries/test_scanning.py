@@ -105,7 +105,7 @@ def test_pagination_lists_each_key_once_in_order() -> None:
         scan, steps = KeyPageScan(IN_USE, PREFIXES, after, 4), 1
         while not scan.step(table.machine.state):
             steps += 1
-        assert steps <= len(NAMES) / 3 + 2
+        assert steps <= len(PREFIXES) + 3
         found += scan.keys
         if (after := scan.following) is None:
             break
@@ -134,7 +134,7 @@ def test_pagination_skips_no_key_when_locks_are_released_during_the_scan() -> No
     table = Table()
     for name in ("b/1", "b/2", "b/3"):
         table.do(Acquire((name,), ALICE))
-    scan = KeyPageScan(IN_USE, PREFIXES, None, 1)
+    scan = KeyPageScan(IN_USE, ("b/", "d"), None, 1)
     assert not scan.step(table.machine.state)
     for operation in (Release(ALICE, 1), Release(ALICE, 2), Acquire(("d",), ALICE)):
         table.do(operation)

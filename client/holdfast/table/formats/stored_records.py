@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from heapq import heapify, heappop, heappush, merge
 from typing import Any, Final, NoReturn
 
@@ -223,9 +223,9 @@ class StoredRecords:
         """The number of keys whose change is only in memory."""
         return len(self._changes)
 
-    def changed_keys(self) -> list[str]:
-        """Return the keys whose change is only in memory, in no defined order."""
-        return list(self._changes)
+    def changed_keys(self) -> Collection[str]:
+        """Return a view of the keys whose change is only in memory. It is valid until the next store is attached."""
+        return self._changes.keys()
 
     def sorted_changes(self) -> list[tuple[str, bytes | None]]:
         """Return `(key, data)` for each change that is not yet on disk, sorted by key. `data` is None for a deletion."""

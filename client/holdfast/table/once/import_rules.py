@@ -20,6 +20,7 @@ from holdfast.table.once.portable_records import ImportDecision
 from holdfast.table.operations import ImportRecords, Origin, SetVerification
 from holdfast.table.outcomes import Imported, Refused, VerificationChanged
 from holdfast.table.overdue import read_occupant
+from holdfast.table.queries.key_index import Candidates
 from holdfast.table.queries.scanning import KeyFilter
 from holdfast.table.rules.refusals import limit_reached, tokens_exhausted
 from holdfast.table.rules.validation import check_import, check_verification_request
@@ -172,7 +173,7 @@ def read_portable_record(state: State, key: str) -> PortableRecord | None:
 
 
 WITH_RECORD: Final = KeyFilter(
-    lambda state: [*state.occupants, *state.generations, *state.records.changed_keys()],
+    lambda state: Candidates((state.occupants, state.generations, state.records.changed_keys())),
     lambda state, key: read_portable_record(state, key) is not None,
     reads_store=True,
 )

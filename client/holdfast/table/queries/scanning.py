@@ -1,15 +1,15 @@
 """Incremental, paginated listing of the keys in the lock table.
 
-A page is consistent as of the last step. The scan copies the keys at the start, filters a few thousand per step, and reads
-intervening changes from the event log. It restarts if a snapshot replaces the state. A listing of open keys reads
-their index instead (`open_keys.py`).
+A page is consistent as of the last step. The scan walks the keys in order from its cursor: those in memory through their index
+(`key_index.py`), and those in the record store. It reads intervening changes from the event log, and restarts if a snapshot
+replaces the state. A listing of open keys reads only their own index (`open_keys.py`).
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -20,26 +20,25 @@ from holdfast.table.once.closed_views import classify_closed_key
 from holdfast.table.once.open_keys import GROUPS_BY_FILTER, Group, OpenKeyIndex, classify_open_key
 from holdfast.table.outcomes import ClosedBy
 from holdfast.table.overdue import read_occupant
+from holdfast.table.queries.key_index import Candidates, KeyIndex
 from holdfast.table.state import State
 from holdfast.wire import Due
 
-KEYS_PER_STEP: Final = 8_000
-"""Keys examined per scan step, which takes two to three milliseconds."""
+KEYS_PER_STEP: Final = 256
+"""Keys that a scan step reads from the index, and from the record store. Testing them takes up to three milliseconds."""
 
 RECORDS_PER_STEP: Final = 4_096
 """Events read per scan step. This exceeds what a cluster writes between steps; any excess is read in the next step."""
 
-STORED_KEYS_PER_STEP: Final = 256
-"""Keys read from the record store per scan step."""
-
 
 class KeyFilter(NamedTuple):
-    """The selection of keys for a listing: `keys` returns the candidates, and `has` tests whether one currently matches.
+    """The selection of keys for a listing: `candidates` are in memory, and `has` tests whether one currently matches.
 
     With `reads_store`, the keys of the record store are candidates too. With `groups`, the index of open keys has the candidates.
+    Filters with the same function `candidates` share an index. A key may become a candidate only together with an event.
     """
 
-    keys: Callable[[State], Collection[str]]
+    candidates: Callable[[State], Candidates]
     has: Callable[[State, str], bool]
     reads_store: bool = False
     groups: tuple[Group, ...] = ()
@@ -51,7 +50,9 @@ def is_key_held_or_awaited(state: State, key: str) -> bool:
     return (occupant is not None and type(occupant) is not Closure) or key in state.queues
 
 
-IN_USE: Final = KeyFilter(lambda state: state.occupants, is_key_held_or_awaited)
+IN_USE: Final = KeyFilter(
+    lambda state: Candidates((state.occupants,), excluded=state.closures), is_key_held_or_awaited
+)
 """The listing filter for keys that are held or waited for."""
 
 
@@ -67,14 +68,17 @@ def closed_key_filter(by: ClosedBy | Due | None) -> KeyFilter:
             return classify_open_key(closure, state.cluster_time_ms) in groups
         return by in (None, classify_closed_key(state, closure)) or by == closure.by == "done"
 
-    def list_closed_keys(state: State) -> list[str]:
-        return [*state.closures, *state.recoveries]
+    if by in (None, "done", "declined"):
+        return KeyFilter(_view_closed_and_done_keys, has, reads_store=True)
+    return KeyFilter(_view_closed_keys, has, groups=groups)
 
-    if by not in (None, "done", "declined"):
-        return KeyFilter(list_closed_keys, has, groups=groups)
-    return KeyFilter(
-        lambda state: list_closed_keys(state) + state.records.changed_keys(), has, True
-    )
+
+def _view_closed_keys(state: State) -> Candidates:
+    return Candidates((state.closures, state.recoveries))
+
+
+def _view_closed_and_done_keys(state: State) -> Candidates:
+    return Candidates((state.closures, state.recoveries, state.records.changed_keys()))
 
 
 class KeyPageScan:
@@ -98,27 +102,26 @@ class KeyPageScan:
     def step(self, state: State) -> bool:
         """Advance the scan and return whether the page is complete."""
         if self._kind.groups:
-            return self._read_index(state)
+            return self._read_open_keys(state)
         if state is not self._state:
             self._begin(state)
         try:
             is_up_to_date = self._collect_changed_keys(state)
+            is_indexed = self._update_index(state)
         except NoLongerKept:
             self._state = None
             return False
-        if self._rest:
-            self._collect_matches(state, self._rest[-KEYS_PER_STEP:])
-            del self._rest[-KEYS_PER_STEP:]
-            return False  # the page is made in a step of its own
-        if self._unread_prefixes:
-            self._read_store(state)
+        if not is_indexed:
             return False
+        if self._unread_prefixes:
+            self._read_next_keys(state)
+            return False  # the page is made in a step of its own
         if not is_up_to_date:
             return False
         self._finalize_page(state)
         return True
 
-    def _read_index(self, state: State) -> bool:
+    def _read_open_keys(self, state: State) -> bool:
         """Advance the index of open keys, and take the page from it once it is current."""
         index = state.open_keys = state.open_keys or OpenKeyIndex(state)
         if not index.update(state):
@@ -135,29 +138,43 @@ class KeyPageScan:
 
     def _begin(self, state: State) -> None:
         self._state = state
-        self._rest = list(self._kind.keys(state))
-        self._revision = state.event_log.last_revision
+        self._index = _find_index(state, self._kind)
+        self._first_revision = self._revision = state.event_log.last_revision
         self._found: list[str] = []
         self._changed: set[str] = set()
-        has_store = self._kind.reads_store and state.records.store is not None
-        self._unread_prefixes = deque(self._prefixes if has_store else ())
+        self._unread_prefixes = deque(self._prefixes)
         self._read_until = self._after
 
-    def _read_store(self, state: State) -> None:
-        """Examine the next keys of the record store, which are sorted, until the page is full."""
-        store, prefix = state.records.store, self._unread_prefixes[0]
-        assert store is not None
-        records = store.scan(max(prefix, self._read_until + "\0"), STORED_KEYS_PER_STEP)
-        records = [each for each in records if each[0].startswith(prefix)]
-        self._collect_matches(
-            state, [key for key, data in records if read_record_kind(data) == DONE]
-        )
-        if records:
-            self._read_until = records[-1][0]
-        if len(self._found) > self._limit and self._found[-1] <= self._read_until:
+    def _update_index(self, state: State) -> bool:
+        """Advance the index, and return whether it has the keys from the start of the scan. Later ones are in `_changed`."""
+        self._index.used_ms = state.cluster_time_ms
+        candidates = self._kind.candidates(state)
+        return self._index.update(candidates, state.event_log, self._first_revision)
+
+    def _read_next_keys(self, state: State) -> None:
+        """Examine the next range of keys, until the page is full.
+
+        Memory and the record store are read in one step, because a record may move from one to the other between steps.
+        """
+        prefix = self._unread_prefixes[0]
+        first = max(prefix, self._read_until + "\0")
+        indexed = list(islice(self._index.iterate_from(first), KEYS_PER_STEP))
+        store = state.records.store if self._kind.reads_store else None
+        records = [] if store is None else store.scan(first, KEYS_PER_STEP)
+        stored = [key for key, _ in records]
+        # Beyond the end of a full batch, its source may have keys that were not read.
+        ends = [keys[-1] for keys in (indexed, stored) if len(keys) == KEYS_PER_STEP]
+        end = min((key for key in ends if key.startswith(prefix)), default=None)
+        done = [key for key, data in records if read_record_kind(data) == DONE]
+        keys = sorted({key for key in (*indexed, *done) if end is None or key <= end})
+        matches = (key for key in keys if key.startswith(prefix) and self._kind.has(state, key))
+        self._found += islice(matches, self._limit + 1 - len(self._found))
+        if len(self._found) > self._limit:
             self._unread_prefixes.clear()
-        elif len(records) < STORED_KEYS_PER_STEP:
+        elif end is None:
             self._unread_prefixes.popleft()
+        else:
+            self._read_until = end
 
     def _collect_changed_keys(self, state: State) -> bool:
         """Collect from the event log the keys that changed since the last step, and return whether the scan has caught up."""
@@ -167,15 +184,6 @@ class KeyPageScan:
                 self._changed.update(filter(self._matches_cursor_and_prefixes, record.keys))
                 self._revision = record.revision
         return self._revision == event_log.last_revision
-
-    def _collect_matches(self, state: State, keys: Iterable[str]) -> None:
-        has = self._kind.has
-        candidates = filter(self._matches_cursor_and_prefixes, keys)
-        if len(self._found) > self._limit:
-            candidates = filter(self._found[-1].__gt__, candidates)
-        ordered = sorted(set(candidates))  # a key in doubt may also have a changed stored record
-        found = islice((key for key in ordered if has(state, key)), self._limit + 1)
-        self._found = sorted({*self._found, *found})[: self._limit + 1]
 
     def _matches_cursor_and_prefixes(self, key: str) -> bool:
         if key <= self._after:
@@ -204,6 +212,14 @@ class KeyPageScan:
             self.following = self.keys[-1]
         else:
             self.following = horizon
+
+
+def _find_index(state: State, kind: KeyFilter) -> KeyIndex:
+    """Return the index of the candidates of `kind`, which is a new one if the table has none that is worth updating."""
+    candidates, index = kind.candidates(state), state.key_indexes.get(kind.candidates)
+    if index is None or index.is_outdated(candidates, state.event_log):
+        index = state.key_indexes[kind.candidates] = KeyIndex(candidates, state.event_log)
+    return index
 
 
 def _unheld_keys_with_waiters(state: State) -> Iterable[str]:
