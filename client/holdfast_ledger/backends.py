@@ -79,6 +79,9 @@ class Backend(ABC):
     def require_durable_commits(self, connection: Connection) -> None:  # noqa: B027 - optional
         """Raise `Unsuitable` if a crash of the server could lose this transaction after its commit."""
 
+    def prepare_scan(self, connection: Connection) -> None:  # noqa: B027 - optional
+        """Prepare a transaction for statements that read and join whole tables."""
+
     def build_options(self, *, is_read_only: bool) -> dict[str, Any]:
         """Return the execution options of a transaction. All statements of a read-only one see the same snapshot."""
         return {engines.READ_ONLY_OPTION: is_read_only}
@@ -202,6 +205,10 @@ class PostgresBackend(Backend):
         if self._placement is not None:
             options["schema_translate_map"] = {None: self._placement.schema}
         return options
+
+    def prepare_scan(self, connection: Connection) -> None:
+        """Forbid nested loops. Until the tables have been analyzed, the planner would compare each booking with each entry."""
+        connection.exec_driver_sql("SET LOCAL enable_nestloop = off")
 
     def explain_denial(self, message: str) -> str | None:
         """Return the grants that the role lacks, or None before the schema has been chosen."""

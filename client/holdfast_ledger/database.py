@@ -29,7 +29,7 @@ from holdfast.runtime.clock import BootClock
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.sql.connections import deadlines, driver_errors
 from holdfast.stores.sql.schema import namespaces
-from holdfast.stores.sql.sqlite.engine import read_file_path
+from holdfast.stores.sql.sqlite.engine import has_met_full_disk, read_file_path
 from holdfast_ledger.backends import BACKENDS, Timeouts
 from holdfast_ledger.connection_line import ConnectionLine
 from holdfast_ledger.errors import CommitUnknown
@@ -165,7 +165,12 @@ class Database:
         """Run `work` like `read_txn`, with the long deadline for statements that read a whole table."""
         # Set after the transaction has begun, so that a server that already hangs is noticed as early as in other calls.
         options = {deadlines.DEADLINE_OPTION: SCAN_SECONDS}
-        return self.read_txn(lambda connection: work(connection.execution_options(**options)))
+
+        def scan(connection: Connection) -> Result:
+            self._backend.prepare_scan(connection)
+            return work(connection.execution_options(**options))
+
+        return self.read_txn(scan)
 
     def brief_txn(self, work: Callable[[Connection], object]) -> None:
         """Run `work` like `write_txn`, but wait at most `BRIEF_WAIT_MS` for each lock."""
@@ -199,14 +204,8 @@ class Database:
                 elif driver_errors.get_sqlstate(error) in driver_errors.DEADLOCK_STATES:
                     deadlocks += 1
                 else:
-                    if (denial := self._explain_denial(error)) is not None:
-                        error.add_detail(denial)
-                    elif driver_errors.is_invalid_option(error):
-                        error.add_detail(
-                            "the address takes schema=, max_connections= and libpq's parameters"
-                        )
-                    elif is_lock_timeout(error):
-                        error.add_detail(_LOCK_TIMEOUT_ADVICE)
+                    if (advice := self._find_advice(error)) is not None:
+                        error.add_detail(advice)
                     raise
                 if (
                     disconnects == ATTEMPTS_MAX
@@ -214,6 +213,16 @@ class Database:
                     or BootClock.now() > last_start
                 ):
                     raise
+
+    def _find_advice(self, error: DBAPIError) -> str | None:
+        """Return the cause or the remedy that the driver's message lacks, or None."""
+        if (denial := self._explain_denial(error)) is not None:
+            return denial
+        if driver_errors.is_invalid_option(error):
+            return "the address takes schema=, max_connections= and libpq's parameters"
+        if self.dialect == "sqlite" and has_met_full_disk(error, self.engine.url):
+            return f"the disk of {read_file_path(self.engine.url)} is full; free some space"
+        return _LOCK_TIMEOUT_ADVICE if is_lock_timeout(error) else None
 
     def _run_transaction[Result](
         self, work: Callable[[Connection], Result], *, is_read_only: bool

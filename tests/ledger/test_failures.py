@@ -239,3 +239,23 @@ def test_writers_of_different_keys_do_not_wait_for_each_other(postgres_url: str)
             one._guard.raise_floor(connection, "k1", 7)
             other.capture("k2", **ORDER, fence=8)
         assert other.check_balanced().captures == 2
+
+
+def test_balance_check_plans_no_nested_loop_before_the_tables_are_analyzed(
+    postgres_url: str,
+) -> None:
+    plans: list[str] = []
+    with Ledger(postgres_url) as ledger:
+        ledger.capture(KEY, **ORDER, fence=7)
+
+        @event.listens_for(ledger._database.engine, "before_cursor_execute")
+        def explain(
+            _connection: object, cursor: Any, statement: str, values: Any, *_: object
+        ) -> None:
+            if " JOIN " in statement:
+                cursor.execute(f"EXPLAIN {statement}", values)
+                plans.append(str(cursor.fetchall()))
+
+        assert ledger.check_balanced().captures == 1
+    assert plans
+    assert not any("Nested Loop" in each for each in plans)

@@ -68,6 +68,7 @@ Not 40003, which says "unknown", and not 57P01: a server that is stopped while i
 """
 _SQLITE_BUSY: Final = 5
 _SQLITE_READONLY: Final = 8
+_SQLITE_IOERR: Final = 10
 _SQLITE_FULL: Final = 13
 """The SQLite error code for a full disk. Like "busy", it means that a COMMIT had no effect."""
 
@@ -93,6 +94,13 @@ def is_read_only(error: BaseException) -> bool:
 def is_file_read_only(error: Exception) -> bool:
     """Return whether SQLite has opened its file only for reading. A file that was moved has another error code."""
     return getattr(getattr(error, "orig", None), "sqlite_errorcode", None) == _SQLITE_READONLY
+
+
+def is_file_error(error: Exception) -> bool:
+    """Return whether SQLite could not create, open, read or write a file, for a reason that it does not name."""
+    original = getattr(error, "orig", None)
+    primary_code = getattr(original, "sqlite_errorcode", 0) & 0xFF
+    return primary_code == _SQLITE_IOERR or "unable to open database file" in str(original)
 
 
 def disconnect_if_read_only(context: ExceptionContext) -> None:

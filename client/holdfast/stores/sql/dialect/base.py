@@ -145,6 +145,10 @@ class Dialect(ABC):
         """Return why the database at `url` cannot be opened, if a lasting cause is apparent without the driver's error."""
         return None
 
+    def has_met_full_disk(self, error: Exception, url: URL) -> bool:
+        """Return whether a full disk has caused `error`, although the driver does not say so."""
+        return False
+
     def explain_refused_parameter(self, error: Exception, url: URL) -> str | None:
         """Return the cause and the remedy if a pooler has refused a parameter of a connection to `url`."""
         return None

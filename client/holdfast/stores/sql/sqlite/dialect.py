@@ -33,6 +33,7 @@ from holdfast.stores.sql.schema.tables import (
 from holdfast.stores.sql.sqlite import pool, statistics, wake_sockets
 from holdfast.stores.sql.sqlite.engine import (
     diagnose_open_failure,
+    has_met_full_disk,
     has_same_files,
     open_sqlite,
     require_same_file,
@@ -123,6 +124,7 @@ class SqliteDialect(Dialect):
         return wake_sockets.WakeSockets(wake)
 
     diagnose_open_failure = staticmethod(diagnose_open_failure)
+    has_met_full_disk = staticmethod(has_met_full_disk)
     set_aside = staticmethod(pool.pause_use)
 
     def try_reuse(self, connection: Connection) -> bool:

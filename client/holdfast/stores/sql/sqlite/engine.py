@@ -25,7 +25,7 @@ from holdfast.fencing.statements import require_sqlite_version
 from holdfast.runtime import forks
 from holdfast.runtime.native_threads import Caller, call_in_place
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
-from holdfast.stores.sql.connections import pipeline
+from holdfast.stores.sql.connections import driver_errors, pipeline
 from holdfast.stores.sql.connections.borrowing import choose_caller, open_detached
 from holdfast.stores.sql.connections.engines import PLACE, READ_ONLY_OPTION
 from holdfast.stores.sql.sqlite import creation, files, pool
@@ -182,6 +182,12 @@ def diagnose_open_failure(url: URL) -> str | None:
     """Return why the SQLite file of a URL cannot be opened, or None if no cause is apparent."""
     file = read_file_path(url)
     return None if file is None else files.diagnose_open_failure(file)
+
+
+def has_met_full_disk(error: Exception, url: URL) -> bool:
+    """Return whether a full disk has caused an error that SQLite reports only as a failure to open or write a file."""
+    file = read_file_path(url)
+    return file is not None and driver_errors.is_file_error(error) and files.is_disk_full(file)
 
 
 def _begin_sqlite_transaction(connection: Connection) -> None:

@@ -20,6 +20,8 @@ NETWORK_FILE_SYSTEMS: Final = re.compile(
     r"nfs\d?|cifs|smb\d?|smbfs|afs|ceph|lustre|gpfs|ocfs2|gfs2|glusterfs|fuse\.(sshfs|glusterfs|ceph|s3fs|gcsfuse|rclone|juicefs)"
 )
 """A pattern for network file system types, on which SQLite's shared-memory locking does not work."""
+ROOM_BYTES_MIN: Final = 64 * 1024
+"""A disk with less room is full: opening a database takes 32 KiB for its `-shm` file, and some pages for its `-wal` file."""
 
 
 def read_sqlite_file_inodes(file: str, beside: str) -> tuple[tuple[int, int] | None, ...]:
@@ -74,6 +76,17 @@ def diagnose_open_failure(file: str) -> str | None:
     if not os.access(path.parent, os.W_OK | os.X_OK):  # SQLite makes files beside it
         return f"this user may not write in the folder {path.parent}"
     return None
+
+
+def is_disk_full(file: str) -> bool:
+    """Return whether the disk of a SQLite file is known to have no room for data, or for another file."""
+    try:
+        disk = os.statvfs(Path(os.path.realpath(file)).parent)
+    except OSError:
+        return False
+    # A file system that does not count its blocks or its files reports a total of zero.
+    lacks_blocks = disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < ROOM_BYTES_MIN
+    return lacks_blocks or (disk.f_files > 0 and disk.f_favail == 0)
 
 
 def _read_filesystem_types() -> dict[str, str]:
