@@ -210,6 +210,8 @@ class Unreachable(HoldfastError):
     """Whether the cause could be a cluster that is still starting."""
     is_tls_failure: bool = False
     """Whether a server answered, but TLS failed: check the scheme and the certificates."""
+    is_disk_full: bool = False
+    """Whether the store has refused the request because its disk is full."""
 
 
 class UnknownOutcome(HoldfastError):

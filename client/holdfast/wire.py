@@ -61,6 +61,9 @@ RETAIN_MS_MAX: Final = 30 * 24 * 3600 * 1000
 WAIT_MS_MAX: Final = 30_000
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 24 * 3600 * 1000
+DISK_LIMIT: Final = "disk"
+"""The `limit` that a store names when its disk is full."""
+
 BODY_BYTES_MAX: Final = 64 * 1024
 LIST_LIMIT_MAX: Final = 1_000
 INTEGER_MAX: Final = 2**53 - 1

@@ -31,6 +31,7 @@ class RetryableFailure:
     is_key_crowded: bool = False
     """Whether the refusal concerns only a key of this request (`crowded_keys.py`)."""
     is_lasting: bool = False
+    is_disk_full: bool = False
     unsent: NotSent | None = None
 
 
@@ -52,6 +53,8 @@ class RetryState:
     """The number of consecutive failures that an immediate retry would not fix."""
     unsent: NotSent | None = None
     """The connection error of the last try, if it had one."""
+    is_disk_full: bool = False
+    """Whether the last try was refused because the store's disk is full."""
     others: int = 0
     """The number of other endpoints that were unreachable too."""
 
@@ -63,6 +66,7 @@ class RetryState:
         self.may_have_acted |= failed.failure is FailureKind.UNKNOWN
         self.lasting_failures = self.lasting_failures + 1 if failed.is_lasting else 0
         self.unsent = failed.unsent
+        self.is_disk_full = failed.is_disk_full
 
     def build_error(self) -> UnknownOutcome | Unreachable:
         """Build the error for a request that has no retry left."""
@@ -73,7 +77,9 @@ class RetryState:
         if self.lasting_failures and self.unsent is not None:
             return unreachable_error(self.unsent, self.others)
         if self.lasting_failures:
-            return Unreachable(self.last_error)
+            error = Unreachable(self.last_error)
+            error.is_disk_full = self.is_disk_full
+            return error
         return Unreachable(f"no node accepted the request before the timeout ({message})")
 
 
@@ -103,6 +109,7 @@ def classify_outcome(outcome: Response | FailedTry) -> Response | RetryableFailu
             is_key_crowded=is_key_crowded,
             # A full or read-only store also changes nothing, but reports that a retry will not help.
             is_lasting=body.lasting,
+            is_disk_full=body.limit == wire.DISK_LIMIT,
         )
     if code == wire.Code.UNKNOWN_OUTCOME or http_status_of_error(outcome) >= 500:
         return RetryableFailure(endpoint, FailureKind.UNKNOWN, message)

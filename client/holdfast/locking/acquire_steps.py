@@ -18,6 +18,7 @@ from holdfast.async_grant import SharedGrant
 from holdfast.connection.retry import find_end_of_step
 from holdfast.errors import (
     ClientClosed,
+    LimitReached,
     NotAllowed,
     UnknownOutcome,
     Unreachable,
@@ -30,6 +31,7 @@ from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.hold import NO_HOOKS
 from holdfast.sessions.lease import HoldTimeLimit
 from holdfast.sessions.self_waits import can_be_waited_for, raise_if_self_deadlock
+from holdfast.wire import DISK_LIMIT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -160,6 +162,9 @@ class AcquireSteps:
                     f"{describe_keys(call.keys)} was not requested, because no session could be opened: {self._explain_timeout()}"
                 ) from None
             except Unreachable as error:
+                if error.is_disk_full and type(call.options) is AttemptOptions:
+                    # The store refuses an attempt in the same way if the client has a session.
+                    raise LimitReached(str(error), detail=str(error), limit=DISK_LIMIT) from error
                 if not self._should_wait_for_startup(call, error, started_at):
                     self._fail_queued_calls(call, error)
                     raise

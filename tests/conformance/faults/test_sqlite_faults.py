@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -216,6 +220,78 @@ async def test_acquire_on_a_full_disk_fails_immediately_and_has_no_effect(
     assert [each.key for each in (await client.list_locks("x")).locks] == held
     limits["pages"] = 1_000_000
     assert await client.acquire_lock(keys[-1])
+
+
+OPEN_WITHOUT_ROOM = """
+import json, os, resource, sys
+import holdfast
+from click.testing import CliRunner
+from holdfast.cli.app import command
+from holdfast_ledger import Ledger
+
+address, books = f"sqlite:///{sys.argv[1]}", sys.argv[1] + ".ledger"
+
+def ship():
+    with holdfast.connect_sync(address, timeout=timeout) as hf:
+        return hf.once("orders/1", retain=60)(lambda: "shipped")()
+
+def lock():
+    with holdfast.connect_sync(address, timeout=timeout) as hf, hf.lock("k"):
+        return "locked"
+
+def book():
+    with Ledger(books) as ledger:
+        return ledger.check_balanced().captures
+
+def attempt(call):
+    try:
+        return call()
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+
+timeout = 20
+lock(), book()
+unlimited, statvfs = resource.getrlimit(resource.RLIMIT_FSIZE), os.statvfs
+resource.setrlimit(resource.RLIMIT_FSIZE, (1024, unlimited[1]))
+os.statvfs = lambda path: os.statvfs_result((4096, 4096, 1000, 0, 0, 100, 50, 50, 0, 255))
+full = [*map(attempt, (ship, lock, book)), CliRunner().invoke(command, ["ls", "--endpoints", address]).output]
+os.statvfs, timeout = statvfs, 0.2
+with_room = [*map(attempt, (ship, book))]
+resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
+timeout = 20
+print(json.dumps([full, with_room, ship()]))
+"""
+
+
+def test_file_that_cannot_be_opened_blames_the_disk_only_if_it_is_full(file: Path) -> None:
+    """A limit on the size of files makes SQLite fail as on a full disk, with "disk I/O error"."""
+    program = [sys.executable, "-B", "-c", OPEN_WITHOUT_ROOM, str(file)]
+    done = subprocess.run(program, stdout=subprocess.PIPE, check=True)  # noqa: S603 - ours
+    full, with_room, afterwards = json.loads(done.stdout)
+    classes = [each.partition(":")[0] for each in full]
+    assert classes == ["LimitReached", "Unreachable", "OperationalError", "holdfast"]
+    assert all("is full" in each for each in full)
+    assert "disk I/O error" in with_room[1]
+    assert not any("is full" in each for each in with_room)
+    assert afterwards == "shipped"
+
+
+@pytest.mark.parametrize(
+    ("blocks", "free_blocks", "inodes", "free_inodes", "is_full"),
+    [(99, 7, 9, 9, True), (99, 99, 9, 0, True), (99, 16, 9, 1, False), (0, 0, 0, 0, False)],
+)
+def test_disk_is_full_without_room_for_data_or_for_a_file(
+    file: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    blocks: int,
+    free_blocks: int,
+    inodes: int,
+    free_inodes: int,
+    is_full: bool,
+) -> None:
+    counts = (blocks, free_blocks, free_blocks, inodes, free_inodes, free_inodes)
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, *counts, 0, 255)))
+    assert files.is_disk_full(str(file)) is is_full
 
 
 async def test_relative_path_is_resolved_at_client_creation(

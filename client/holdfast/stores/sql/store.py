@@ -64,7 +64,7 @@ from holdfast.table.operations import (
     ResolveWithNewIdempotencyKey,
     SetVerification,
 )
-from holdfast.wire import LIST_LIMIT_MAX, Code, Due, to_error_label
+from holdfast.wire import DISK_LIMIT, LIST_LIMIT_MAX, Code, Due, to_error_label
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -167,7 +167,7 @@ class SqlStore(Store):
             except DiskFull as full:
                 if request.attempt is None:
                     raise
-                raise Refusal(Code.LIMIT_REACHED, full.detail, limit="disk") from full
+                raise Refusal(Code.LIMIT_REACHED, full.detail, limit=DISK_LIMIT) from full
             if isinstance(outcome, Refusal):
                 raise outcome
             return outcome

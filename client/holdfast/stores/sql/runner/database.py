@@ -47,7 +47,7 @@ from holdfast.stores.sql.runner.budget import divide_connections
 from holdfast.stores.sql.runner.kept import KeptConnections, Loan, close_connection
 from holdfast.stores.sql.schema import migration, namespaces, tables
 from holdfast.stores.waiting import wake_polling_waiters
-from holdfast.wire import Code
+from holdfast.wire import DISK_LIMIT, Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -424,6 +424,8 @@ class Database:
                 message = f"{self._shown} cannot be used: {refusal}"
                 raise self._build_lasting_error(message) from error
             reason = self.dialect.diagnose_open_failure(self.engine.url)
+            if reason is None and (full := self._explain_full_disk(error)) is not None:
+                raise full from error
             raise NotSent(
                 f"{self._shown} cannot be reached: {reason or describe_driver_error(error)}",
                 is_lasting=reason is not None or driver_errors.is_configuration_error(error),
@@ -488,11 +490,23 @@ class Database:
             return Unsuitable(message)
         return Refusal(Code.OVERLOADED, message, retry_after_ms=base.RETRY_AFTER_MS, lasting=True)
 
+    def _explain_full_disk(self, error: Exception) -> DiskFull | None:
+        """Return the refusal for an error that a full disk has caused, or None for any other error."""
+        is_reported = isinstance(error, DBAPIError) and driver_errors.is_disk_full(error)
+        if not (is_reported or self.dialect.has_met_full_disk(error, self.engine.url)):
+            return None
+        return DiskFull(
+            Code.OVERLOADED,
+            f"the disk of {self._shown} is full ({describe_driver_error(error)}); free some space",
+            retry_after_ms=base.RETRY_AFTER_MS,
+            lasting=True,
+            limit=DISK_LIMIT,
+        )
+
     def _classify_error(self, error: DBAPIError) -> Exception:
         """Convert the error of a rolled-back transaction to a `Refusal` or `NotSent`."""
-        if driver_errors.is_disk_full(error):
-            full = f"the disk of {self._shown} is full: {describe_driver_error(error)}"
-            return DiskFull(Code.OVERLOADED, full, retry_after_ms=base.RETRY_AFTER_MS, lasting=True)
+        if (full := self._explain_full_disk(error)) is not None:
+            return full
         if driver_errors.is_value_refused(error):
             refused = f"{self._shown} cannot store this text ({describe_driver_error(error)}); use a database in UTF-8"
             return Refusal(Code.BAD_REQUEST, refused)
