@@ -144,3 +144,12 @@ def test_redis_password_that_is_not_percent_encoded_is_refused_without_showing_i
     with pytest.raises(ValueError, match="percent-encode") as refused:
         holdfast.connect_sync(f"redis://worker:{password}@127.0.0.1:1/0").acquire_lock("k")
     assert "secret" not in str(refused.value)
+
+
+@pytest.mark.parametrize("form", ["postgresql://u:{}@host/name", "http://host:7601/{}"])
+def test_oversized_address_is_refused_without_being_repeated(form: str) -> None:
+    long = form.format("x" * 40_000)
+    for given in (long, [long]):
+        with pytest.raises(ValueError, match=r"^the address has 40,0\d\d characters, [^x]*$"):
+            parse_store_address(given)
+    parse_store_address(form.format("x" * 12_000))

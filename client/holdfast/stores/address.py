@@ -108,6 +108,9 @@ _DIRECT: Final = re.compile(
 _HOSTS: Final = re.compile(r"(?P<before>[^:]+://([^:/]*(:[^@]*)?@)?)(?P<hosts>[^/?]*)(?P<after>.*)")
 _HOST: Final = re.compile(r"(\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:\[\]]+))(:(?P<port>[0-9]{1,5}))?")
 
+ADDRESS_CHARS_MAX: Final = 32_768
+"""The longest address. It has room for an access token as its password, which can take several thousand characters."""
+
 EXAMPLES: Final = "http://host:7601, memory://, sqlite:////path/locks.db, postgresql://host/name, mysql://user@host/name, redis://host:6379/0"
 _REMEDY_WITHOUT_POSIX: Final = (
     "on this system, use memory:// for the threads and tasks of one process, or postgresql://host/name, redis://host:6379/0 "
@@ -137,11 +140,19 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
     parts = list(endpoints)
     if all(_is_cluster_address(each) for each in parts):
         for each in parts:
+            _check_address_length(each)
             refuse_connection_limit(each)
         return None
     if len(parts) != 1:
         raise ValueError(f"a store takes one address, not {len(parts)}; only a cluster has several")
     return _parse_address_text(parts[0])
+
+
+def _check_address_length(text: str) -> None:
+    if len(text) > ADDRESS_CHARS_MAX:
+        raise ValueError(
+            f"the address has {len(text):,} characters, and the limit is {ADDRESS_CHARS_MAX:,}; check that this is the right value"
+        )
 
 
 def _is_cluster_address(address: str) -> bool:
@@ -150,6 +161,7 @@ def _is_cluster_address(address: str) -> bool:
 
 def _parse_address_text(text: str, engine: object = None) -> StoreAddress | None:
     """Take Holdfast's own options out of one address, and pass the rest to its store's parser. Return None for a cluster."""
+    _check_address_length(text)
     url = _translate_address(text.strip())
     if _is_cluster_address(url):
         refuse_connection_limit(url)
@@ -360,40 +372,49 @@ def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
     url = _render_url(given if isinstance(given, SqlUrl) else given.url)
     kind, _, driver = _scheme(url).partition("+")
     rest = _strip_scheme(url)
-    if kind == "sqlite":
-        if engine is not None and (rest in ("", "/") or IN_MEMORY.search(rest)):
-            raise ValueError(
-                "this engine's URL names no SQLite file, and Holdfast's own connections cannot reach a database in its "
-                "memory; give the engine a file, or pass an address as text"
-            )
-    elif engine is not None and kind == "postgresql":
-        driver = engine.driver
-        if engine.dialect.is_async and driver != "psycopg":
-            raise ValueError(
-                f"Holdfast connects with psycopg, which cannot take over the connect_args and hooks of an engine for {driver}; "
-                "pass engine.url, or the address as text, with any TLS settings as libpq parameters (?sslmode=verify-full)"
-            )
-        schema = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
-        if schema is not None:
-            rest = _add_query_parameter(rest, "schema", schema)
-    elif kind in MYSQL_SCHEMES:
-        if engine is not None and engine.driver != "pymysql":
-            raise ValueError(
-                f"Holdfast connects with PyMySQL, which cannot take over the connect_args and hooks of an engine for "
-                f"{engine.driver}; pass engine.url, or the address as text, with any TLS settings as parameters (?ssl_ca=...)"
-            )
-        driver = ""
-        if (
-            engine is not None
-            and engine.get_execution_options().get(ASSUME_SAFE_ENGINE_OPTION) is True
-        ):
-            rest = _add_query_parameter(rest, ASSUME_SAFE_OPTION, "true")
-    if engine is not None and kind != "sqlite":
-        limit = engine.get_execution_options().get(CONNECTION_LIMIT_OPTION)
-        if limit is not None:
-            rest = _add_query_parameter(rest, "max_connections", str(limit))
-    scheme = kind if driver in ("", *ASYNCIO_DRIVERS) else f"{kind}+{driver}"
+    if engine is not None:
+        _require_usable_engine(engine, kind, rest)
+        for name, value in _read_engine_options(engine, kind).items():
+            rest = _add_query_parameter(rest, name, value)
+        driver = engine.driver if kind == "postgresql" else driver
+    has_default_driver = kind in MYSQL_SCHEMES or driver in ("", *ASYNCIO_DRIVERS)
+    scheme = kind if has_default_driver else f"{kind}+{driver}"
     return f"{scheme}://{rest}", engine
+
+
+def _require_usable_engine(engine: Any, kind: str, rest: str) -> None:
+    """Raise `ValueError` if Holdfast cannot connect like `engine`. `rest` is its URL without the scheme."""
+    if kind == "sqlite" and (rest in ("", "/") or IN_MEMORY.search(rest)):
+        raise ValueError(
+            "this engine's URL names no SQLite file, and Holdfast's own connections cannot reach a database in its "
+            "memory; give the engine a file, or pass an address as text"
+        )
+    if kind == "postgresql" and engine.dialect.is_async and engine.driver != "psycopg":
+        raise ValueError(
+            f"Holdfast connects with psycopg, which cannot take over the connect_args and hooks of an engine for {engine.driver}; "
+            "pass engine.url, or the address as text, with any TLS settings as libpq parameters (?sslmode=verify-full)"
+        )
+    if kind in MYSQL_SCHEMES and engine.driver != "pymysql":
+        raise ValueError(
+            f"Holdfast connects with PyMySQL, which cannot take over the connect_args and hooks of an engine for "
+            f"{engine.driver}; pass engine.url, or the address as text, with any TLS settings as parameters (?ssl_ca=...)"
+        )
+
+
+def _read_engine_options(engine: Any, kind: str) -> dict[str, str]:
+    """Return the parameters of an address that stand for the execution options of `engine`."""
+    if kind == "sqlite":
+        return {}
+    options = engine.get_execution_options()
+    parameters = {}
+    schema = (options.get("schema_translate_map") or {}).get(None)
+    if kind == "postgresql" and schema is not None:
+        parameters["schema"] = schema
+    if kind in MYSQL_SCHEMES and options.get(ASSUME_SAFE_ENGINE_OPTION) is True:
+        parameters[ASSUME_SAFE_OPTION] = "true"
+    if (limit := options.get(CONNECTION_LIMIT_OPTION)) is not None:
+        parameters["max_connections"] = str(limit)
+    return parameters
 
 
 def _render_url(url: SqlUrl) -> str:
