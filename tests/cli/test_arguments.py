@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.app import command
+from holdfast.cli.arguments import TimestampType
 from holdfast.stores import capabilities as data
 
 if TYPE_CHECKING:
@@ -109,3 +110,23 @@ def test_capabilities_table_does_not_split_words(
     assert result.exit_code == 0
     assert result.stdout.count("all_or_none") == len(data.ALL)
     assert "POSTGRESQL" in result.stdout
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["ls", "--limit"],
+        ["closed", "--since"],
+        ["verification", "start", "--duration"],
+        ["show", "--endpoints", "memory://"],
+        ["ls", "--endpoints"],
+    ],
+)
+def test_oversized_argument_is_refused_in_a_short_message(words: list[str]) -> None:
+    result = CliRunner().invoke(command, [*words, "a" + "\u0315\u0300" * 30_000])
+    assert result.exit_code == 2
+    assert len(result.output) < 3_000
+
+
+def test_time_before_1970_means_the_beginning() -> None:
+    assert TimestampType().convert("0001-01-01T00:00+23:00", None, None).timestamp() == 0

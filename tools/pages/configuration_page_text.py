@@ -12,7 +12,7 @@ PAGE_HEADER: Final = """\
 All nodes read the same YAML file, `cluster.yml` (`--config`, or `HOLDFAST_CONFIG`).
 
 Unknown settings and duplicate keys are refused. Numbers are in the unit at the end of the name (`heartbeat_ms: 150`), and are
-integers, except `retention_days`.
+integers, except `retention_days`. A value may have 8,192 characters, and the file 1 MiB, also with its aliases written out.
 
 `holdfast config check [FILE]` checks the file without starting a node.
 

@@ -31,6 +31,7 @@ MILLISECOND_DIGITS: Final = 13
 TIME_CHARS_MAX: Final = 100
 """The longest time or duration that is parsed. Normalizing a long run of accents would take many seconds."""
 
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 _DURATION_PART: Final = r"([0-9]+(?:\.[0-9]+)?) ?(s|m|h|d|w)(?:(?<=m)in)?"
 _DURATION: Final = re.compile(rf"(?:{_DURATION_PART} ?)+(?:ago)?")
@@ -175,7 +176,8 @@ class TimestampType(click.ParamType[datetime]):
                 f"{value!r} is not a valid time; use 2026-11-24, 2026-11-24T09:30 (UTC), 2026-11-24T09:30+01:00, Unix "
                 "seconds, or a duration before now such as 90m, 2h or 3d"
             )
-        return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
+        aware = moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
+        return max(aware, _EPOCH)  # nothing is older, and a store takes no negative time
 
 
 def _parse_timestamp(text: str) -> datetime | None:

@@ -18,6 +18,7 @@ from holdfast.cli.output import fail, print_error, write_stderr
 from holdfast.health import denials
 from holdfast.runtime.extras import SERVER_PYTHON_MAX, install_command
 from holdfast.runtime.system_journal import is_journal
+from holdfast.text.escaping import shorten_lines
 
 
 def run_coroutine_or_exit[Result](main: Coroutine[Any, Any, Result]) -> Result:
@@ -49,10 +50,11 @@ def print_error_and_get_exit_code(error: holdfast.HoldfastError) -> int:
 
 @contextlib.contextmanager
 def report_usage_errors_to_journal() -> Iterator[None]:
-    """Print click's errors with their priority if standard error is systemd's journal. Elsewhere, click prints them."""
+    """Shorten click's errors, and print them with their priority if standard error is systemd's journal. Else click prints them."""
     try:
         yield
     except click.ClickException as error:
+        error.message = shorten_lines(error.message)
         if not is_journal(sys.stderr):
             raise
         text = io.StringIO()

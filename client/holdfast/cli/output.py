@@ -16,6 +16,8 @@ from holdfast.text.escaping import (
     escape_keeping_newlines,
     escape_unprintable,
     escape_unprintable_in_json,
+    shorten,
+    shorten_lines,
 )
 
 if TYPE_CHECKING:
@@ -53,7 +55,7 @@ def has_terminal() -> bool:
 
 def print_notice(message: str, level: int = logging.INFO) -> None:
     """Print a one-line diagnostic to standard error, escaping control characters. `level` is its priority in systemd's journal."""
-    write_stderr(f"holdfast: {escape_unprintable(message)}", level)
+    write_stderr(f"holdfast: {escape_unprintable(shorten(message))}", level)
 
 
 def print_warning(message: str) -> None:
@@ -93,7 +95,7 @@ def print_line(line: str) -> None:
 
 def fail(message: str, exit_code: int) -> NoReturn:
     """Print an error message to standard error and exit with `exit_code`."""
-    write_stderr(f"holdfast: {escape_keeping_newlines(message)}", logging.ERROR)
+    write_stderr(f"holdfast: {escape_keeping_newlines(shorten_lines(message))}", logging.ERROR)
     raise click.exceptions.Exit(exit_code)
 
 

@@ -12,6 +12,22 @@ from typing import Final
 
 _NOT_PRINTABLE_ASCII: Final = re.compile(r"[^\x20-\x7e]")
 
+MESSAGE_CHARS_MAX: Final = 3_000
+"""The longest line of a message. Only one that repeats an oversized value is longer."""
+
+
+def shorten(text: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:
+    """Return `text`, without its middle if it has more than `chars_max` characters. The remedy of a message is at its end."""
+    if len(text) <= chars_max:
+        return text
+    kept = chars_max // 4
+    return f"{text[:kept]}[... {len(text) - 2 * kept:,} characters ...]{text[-kept:]}"
+
+
+def shorten_lines(text: str) -> str:
+    """Apply `shorten` to each line of a message."""
+    return "\n".join(map(shorten, text.split("\n")))
+
 
 def escape_unprintable(text: str) -> str:
     """Replace non-printable characters, including newlines, with Python escape sequences."""

@@ -20,7 +20,9 @@ CHAIN_MAX: Final = 16
 """The maximum number of certificates in a file to match against a key. A typical chain has two to four."""
 
 _BLOCK: Final = re.compile(
-    rb"-----BEGIN (?P<kind>[A-Z0-9 ]+)-----.*?-----END (?P=kind)-----", re.DOTALL
+    # A block ends before the next one begins. Otherwise each one without an end would be read to the end of the file.
+    rb"-----BEGIN (?P<kind>[A-Z0-9 ]+)-----(?:(?!-----BEGIN ).)*?-----END (?P=kind)-----",
+    re.DOTALL,
 )
 
 

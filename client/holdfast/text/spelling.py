@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from typing import Final
+from typing import Final, Literal
 
 SPACES: Final = "\u00a0\u1680\u2000-\u200a\u202f\u205f\u3000"
 """The regular expression character ranges of non-ASCII spaces."""
@@ -28,9 +28,14 @@ _HIDDEN: Final = (
     "|(?<![\u00a9\u00ae\u2000-\U0010ffff])[\ufe00-\ufe0f](?!\u20e3)"
 )
 _SPACE: Final = re.compile(f"[{SPACES}]")
+_BLANK: Final = f"[\\s{_INVISIBLE_CHARACTERS}]"
 _SURROUNDING_BLANKS: Final = re.compile(
-    f"^[\\s{_INVISIBLE_CHARACTERS}]+|[\\s{_INVISIBLE_CHARACTERS}]+$"
+    # Without the look-behind, a run of blanks inside the text would be read again from each of its characters.
+    f"^{_BLANK}+|(?<!{_BLANK}){_BLANK}++$"
 )
+
+NORMALIZED_CHARS_MAX: Final = 2_048
+"""The longest text that is normalized, which takes quadratic time for a run of accents. No valid name or key is as long."""
 
 _CONTROL_NAMES: Final = {"\t": "a tab", "\n": "a line end", "\r": "a line end", "\0": "a zero byte"}
 
@@ -61,4 +66,9 @@ def normalize_text(text: str) -> str:
     """Normalize text to NFC with ASCII spaces, and strip its ends. Invisible characters inside it are kept."""
     if text.isascii():
         return text if text.isprintable() and text == text.strip(" ") else strip_invisible(text)
-    return strip_invisible(_SPACE.sub(" ", unicodedata.normalize("NFC", text)))
+    return strip_invisible(_SPACE.sub(" ", normalize_short_text("NFC", text)))
+
+
+def normalize_short_text(form: Literal["NFC", "NFKC"], text: str) -> str:
+    """Return `text` in a Unicode normal form, or unchanged if it has more than `NORMALIZED_CHARS_MAX` characters."""
+    return text if len(text) > NORMALIZED_CHARS_MAX else unicodedata.normalize(form, text)

@@ -10,6 +10,7 @@ import re
 import unicodedata
 from typing import TYPE_CHECKING, Final
 
+from holdfast.text import spelling
 from holdfast.text.placeholders import has_variable, is_placeholder
 from holdfast_coordinator.access import hash_token
 from holdfast_coordinator.config.types import Concern, Secret
@@ -101,7 +102,7 @@ def _find_pattern(where: str, text: str) -> Iterator[Concern]:
     if has_variable(text):
         remedy = "variables and templates are not expanded, so write the value itself"
     elif not where.endswith("owner") and not unicodedata.is_normalized("NFC", text):
-        composed = unicodedata.normalize("NFC", text)
+        composed = spelling.normalize_short_text("NFC", text)
         remedy = f"keys are in Unicode's composed form (NFC), so write {composed!r}"
     elif wildcard is None:
         return

@@ -6,7 +6,8 @@ Every error names the line or the setting and suggests a correction.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 import yaml
@@ -22,6 +23,13 @@ if TYPE_CHECKING:
 FILE_BYTES_MAX: Final = 1024 * 1024
 """Maximum size of cluster.yml; a larger file was probably passed by mistake."""
 
+TEXT_CHARS_MAX: Final = 8_192
+"""The longest name or value in cluster.yml: twice the longest path."""
+
+NUMBER_CHARS_MAX: Final = 100
+"""The longest number in cluster.yml. A checksum of 64 digits fits, so that its setting can ask for quotation marks."""
+
+_NUMBER_TAGS: Final = ("tag:yaml.org,2002:int", "tag:yaml.org,2002:float")
 
 _MSGSPEC_PATH = re.compile(r"^(?P<what>.*?)(?: - at `(?P<path>[^`]*)`)?$", re.DOTALL)
 _UNKNOWN_FIELD = re.compile(r"^Object contains unknown field `(?P<name>.*)`$", re.DOTALL)
@@ -110,10 +118,43 @@ def convert_document[T: msgspec.Struct](path: Path, raw: Any, kind: type[T]) -> 
 
 
 class _StrictYamlLoader(yaml.SafeLoader):
-    """A safe YAML loader that rejects duplicate keys and marks ambiguous integers such as `010`.
+    """A safe YAML loader that rejects duplicate keys and oversized values, and marks ambiguous integers such as `010`.
 
     By default PyYAML keeps the last of two equal keys, which would silently drop settings.
     """
+
+    def construct_document(self, node: yaml.Node) -> Any:
+        """Check the sizes of the document's values, and only then build them."""
+        _measure(node, {})
+        return super().construct_document(node)
+
+
+def _measure(node: yaml.Node, sizes: dict[yaml.Node, int]) -> int:
+    """Return the least number of characters that `node` would take with its aliases and merges written out.
+
+    `sizes` has the nodes that were visited. A node that is too large raises `ConstructorError`.
+    """
+    if node in sizes:
+        return sizes[node]
+    sizes[node] = 0  # a node may contain itself
+    if isinstance(node, yaml.ScalarNode):
+        size = len(node.value)
+        if size > TEXT_CHARS_MAX:
+            _refuse(node, f"this value has {size:,} characters; shorten it to {TEXT_CHARS_MAX:,}")
+        if size > NUMBER_CHARS_MAX and node.tag in _NUMBER_TAGS:
+            _refuse(node, "this number is too long; shorten it, or put text in quotation marks")
+    else:
+        is_mapping = isinstance(node, yaml.MappingNode)
+        children = chain.from_iterable(node.value) if is_mapping else node.value
+        size = sum(1 + _measure(child, sizes) for child in children)
+        if size > FILE_BYTES_MAX:
+            _refuse(node, f"its aliases expand to over {FILE_BYTES_MAX:,} characters; use fewer")
+    sizes[node] = size
+    return size
+
+
+def _refuse(node: yaml.Node, problem: str) -> NoReturn:
+    raise yaml.constructor.ConstructorError(None, None, problem, node.start_mark)
 
 
 def _build_mapping(loader: _StrictYamlLoader, node: yaml.MappingNode) -> dict[Hashable, Any]:
@@ -122,9 +163,7 @@ def _build_mapping(loader: _StrictYamlLoader, node: yaml.MappingNode) -> dict[Ha
         if not isinstance(key_node, yaml.ScalarNode) or key_node.tag == "tag:yaml.org,2002:merge":
             continue
         if key_node.value in seen:
-            raise yaml.constructor.ConstructorError(
-                None, None, f"{key_node.value!r} is given twice", key_node.start_mark
-            )
+            _refuse(key_node, f"{key_node.value!r} is given twice")
         seen.add(key_node.value)
     return loader.construct_mapping(node, deep=True)
 

@@ -18,6 +18,7 @@ from holdfast import wire
 from holdfast.protocol.hosts import is_loopback_host
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits
+from holdfast.text.escaping import shorten
 from holdfast_coordinator.access import IdentityRegistry
 from holdfast_coordinator.config import certificates, values
 from holdfast_coordinator.config.certificates import CertificateError, CertificateFiles
@@ -56,7 +57,7 @@ class ConfigError(Exception):
         place = str(file) if line is None else f"{file}:{line}"
         where = f"{place}: {path}: " if path else f"{place}: "
         # Escape control characters: the message quotes the file and is printed in terminals.
-        message = where + detail
+        message = shorten(where + detail)
         super().__init__("".join(c if c.isprintable() else repr(c)[1:-1] for c in message))
 
 

@@ -109,6 +109,8 @@ def suggest_integer_spelling(where: str, value: object) -> str:
         return "; write a whole number, without a point"
     if not isinstance(value, str):
         return ""
+    if len(value) > _SHOWN_CHARS_MAX:
+        return _WHOLE_NUMBER
     text = unicodedata.normalize("NFKC", value).strip().lower().replace("_", "")
     if _GROUPED_DIGITS.fullmatch(text):
         return f"; write {re.sub(r'[^0-9]', '', text)}"

@@ -19,6 +19,9 @@ _QUOTE_HINT: Final = "put this value in quotation marks"
 _PLACEHOLDER_HINT: Final = "this placeholder was not replaced; variables and templates are not expanded, so write the value itself"
 _HYPHEN_HINT: Final = "each entry of a list begins with a hyphen and a space"
 
+_TEMPLATE_CHARS_MAX: Final = 500
+"""How far from an error a placeholder is looked for. The search takes quadratic time."""
+
 
 class _SyntaxErrorHint(NamedTuple):
     pattern: str
@@ -78,7 +81,7 @@ def describe_yaml_error(error: MarkedYAMLError, text: str) -> tuple[int | None, 
     if mark is None:
         return None, "", problem
     line = "".join(text.splitlines()[mark.line : mark.line + 1])
-    if any(found.start() <= mark.column < found.end() for found in TEMPLATE.finditer(line)):
+    if _is_in_template(line, mark.column):
         return *_line_and_column(mark), _PLACEHOLDER_HINT
     if problem.startswith("mapping values are not allowed"):
         return _explain_unexpected_colon(mark, text.splitlines())
@@ -89,6 +92,11 @@ def describe_yaml_error(error: MarkedYAMLError, text: str) -> tuple[int | None, 
             is_entry = mistake.detail is _MISSING_COLON_HINT and text[began.index] in "{["
             return *_line_and_column(began), _HYPHEN_HINT if is_entry else mistake.detail
     return *_line_and_column(mark), problem
+
+
+def _is_in_template(line: str, column: int) -> bool:
+    near = TEMPLATE.finditer(line, column - _TEMPLATE_CHARS_MAX, column + _TEMPLATE_CHARS_MAX)
+    return any(found.start() <= column < found.end() for found in near)
 
 
 def _line_and_column(mark: Mark) -> tuple[int, str]:

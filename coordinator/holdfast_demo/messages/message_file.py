@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 import re
-import unicodedata
 from array import array
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -256,7 +255,7 @@ def _normalize_cell(cell: object, *, is_typed: bool) -> object:
 
 def _to_half_width(cell: object) -> object:
     """Convert full-width letters and digits to their ASCII forms."""
-    return unicodedata.normalize("NFKC", cell) if isinstance(cell, str) else cell
+    return spelling.normalize_short_text("NFKC", cell) if isinstance(cell, str) else cell
 
 
 def _parse_amount(line: int, amount: object, *, is_typed: bool) -> int:

@@ -232,3 +232,29 @@ def test_key_that_a_spreadsheet_would_convert_is_protected_and_read_back(key):
 def test_plain_text_is_not_protected_and_every_separator_is_quoted():
     cells = map(closed_csv.protect_text, ["payments/12", '{"a":1}', "", "a;=b()"])
     assert closed_csv.format_row(cells) == 'payments/12,"{""a"":1}",,"a;=b()"\r\n'
+
+
+@pytest.mark.parametrize("column", ["key", "token", "decision", "result", "state", "note"])
+@pytest.mark.parametrize("text", ["x" * 9_000, "a" + "\u0315\u0300" * 30_000], ids=["x", "accents"])
+def test_oversized_cell_is_refused_in_a_short_message(column, text):
+    [problem] = read_row(**{column: text}).problems
+    assert problem.startswith(f"row 2: the {column} ")
+    assert "is too long" in problem
+    assert len(problem) < 300
+
+
+def test_long_invalid_result_is_shortened_in_the_message():
+    [problem] = read_row(result='"\\' * 4_000).problems
+    assert "is not JSON" in problem
+    assert len(problem) < 500
+
+
+def test_longest_result_and_a_long_note_without_a_decision_are_accepted():
+    result = json.dumps("x" * (wire.RESULT_BYTES_MAX - 2))
+    assert read_row(result=f" {result} ").decisions[0].result == result
+    assert read_row(decision="", result="", note="x" * 50_000).problems == []
+
+
+def test_cell_beyond_the_limit_of_the_csv_module_is_called_too_long():
+    with pytest.raises(UnreadableFile, match=r"131,072 characters in row 2; shorten it$"):
+        read_row(result="x" * 200_000)

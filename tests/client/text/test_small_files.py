@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 import holdfast
 from holdfast.connection.credentials import parse_bearer_token
+from holdfast.text import pem_files
 from holdfast.text.small_files import (
     UnreadableFile,
     decode_text,
@@ -117,3 +118,10 @@ def test_the_home_folder_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert expand_path("token", Path("/etc/holdfast")) == Path("/etc/holdfast/token")
     with pytest.raises(ValueError, match="there is no home folder of that name"):
         expand_path("~nobody-of-this-name/token")
+
+
+def test_pem_file_full_of_blocks_without_an_end_is_refused(tmp_path: Path) -> None:
+    """A search from each block to the end of the file would take minutes."""
+    (file := tmp_path / "ca.pem").write_text("-----BEGIN A-----\n" * 55_000)
+    with pytest.raises(pem_files.PemError, match="is cut off"):
+        pem_files.read_pem_blocks(file)

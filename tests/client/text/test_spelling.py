@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast.text.spelling import (
+    NORMALIZED_CHARS_MAX,
     describe_character,
     find_invisible_character,
     normalize_text,
@@ -85,3 +86,15 @@ def test_normalization_is_idempotent(text: str) -> None:
     seen = normalize_text(text)
     assert normalize_text(seen) == seen
     assert strip_invisible(seen) == seen
+
+
+def test_text_that_is_longer_than_any_name_is_not_normalized() -> None:
+    longest = "e\u0301" * (NORMALIZED_CHARS_MAX // 2)
+    assert normalize_text(longest) == "\u00e9" * (NORMALIZED_CHARS_MAX // 2)
+    assert normalize_text(f" {longest}") == longest
+
+
+def test_long_run_of_blanks_inside_a_text_is_kept() -> None:
+    """A search from each of the blanks would not end within the time limit of a test."""
+    inner = "a" + " " * 1_000_000 + "b"
+    assert strip_invisible(f"\u200b {inner}\t\n") == inner

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from holdfast_coordinator.config import ConfigError, load
+from holdfast_coordinator.config.file import parse_yaml
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -78,3 +79,38 @@ def test_yaml_error_does_not_leak_secret(tmp_path: Path, text: str) -> None:
             with pytest.raises(ConfigError) as caught:
                 load(path, {})
             assert "hunter2" not in str(caught.value)
+
+
+def chain_aliases(form: str) -> str:
+    links = (
+        f"m{number}: &m{number} {form.replace('@', f'*m{number - 1}')}\n" for number in range(1, 40)
+    )
+    return "m0: &m0 {a: 1}\n" + "".join(links)
+
+
+OVERSIZED = {
+    "merges": (chain_aliases("{<<: [@, @]}"), "aliases expand"),
+    "lists": (chain_aliases("[@, @]"), "aliases expand"),
+    "hexadecimal": ("limits: {done_max: 0x" + "9" * 5_000 + "}", "number is too long"),
+    "base 60": ("limits: {done_max: 1" + ":1" * 500 + ".0}", "number is too long"),
+    "quoted number": (f"limits: {{done_max: '{'9' * 5_000}'}}", "write a whole number"),
+    "text": ("quotas: [{prefix: a" + "\u0315\u0300" * 5_000 + "}]", "has 10,001 characters"),
+    "name": ("? " + "x" * 8_000 + "\n: 1", "there is no such setting"),
+}
+
+
+@pytest.mark.parametrize("case", OVERSIZED)
+def test_oversized_value_is_refused_in_a_short_message(tmp_path: Path, case: str) -> None:
+    text, told = OVERSIZED[case]
+    (file := tmp_path / "cluster.yml").write_text(GOOD + text, encoding="utf-8")
+    with pytest.raises(ConfigError, match=told) as raised:
+        load(file, {})
+    assert len(str(raised.value)) < 2_000
+
+
+def test_ordinary_anchors_and_merges_are_accepted(tmp_path: Path) -> None:
+    quotas = "quotas:\n  - &small {prefix: a/, holds: 5}\n  - {<<: *small, prefix: b/}\n"
+    (file := tmp_path / "cluster.yml").write_text(GOOD + quotas)
+    load(file, {})
+    merged = parse_yaml(file, file.read_text())["quotas"][1]
+    assert merged == {"prefix": "b/", "holds": 5}

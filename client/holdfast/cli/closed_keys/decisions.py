@@ -13,6 +13,7 @@ from holdfast import wire
 from holdfast.cli.closed_keys import closed_csv, converted_cells, spreadsheet
 from holdfast.cli.errors import explain_missing_extras
 from holdfast.table.rules.validation import check_key
+from holdfast.text.escaping import shorten
 from holdfast.text.spelling import SPACES, normalize_text, strip_invisible
 
 DONE: Final = "done"
@@ -25,6 +26,12 @@ EXACT_DIGITS_MAX: Final = 15
 
 ROWS_NAMED_MAX: Final = 10
 """The most row numbers that one warning lists."""
+
+CELL_CHARS_MAX: Final = 2 * wire.RESULT_BYTES_MAX
+"""The longest cell that is read: the longest result, with ample room for blanks around it."""
+
+QUOTED_CHARS_MAX: Final = 200
+"""The longest cell that a message repeats in full."""
 
 _REQUIRED_COLUMNS: Final = ("key", "token", "decision")
 _OPTIONAL_COLUMNS: Final = ("state", "result", "note")
@@ -40,7 +47,7 @@ _QUOTED_TEXT: Final = re.compile('["\u201c-\u201f](.*)["\u201c-\u201f]')
 _FORMULA_ERROR: Final = re.compile(r"#(?:N/A|NV|[A-Z/0]+[!?])")
 _WORD_GAP: Final = re.compile(r"[\s_\-\u2010-\u2015\u2212]+")
 _CURLY_QUOTE: Final = re.compile("[\u201c-\u201f]")
-_STRING_OR_SPACE: Final = re.compile(rf'("(?:[^"\\]|\\.)*")|[{SPACES}]')
+_STRING_OR_SPACE: Final = re.compile(rf'("(?:[^"\\]|\\.)*"?)|[{SPACES}]')
 
 _COPY_AGAIN: Final = "copy the cell from a new export"
 _KEEP_DIGITS: Final = (
@@ -174,7 +181,7 @@ def find_reference_problem(decision: Decision) -> str | None:
         return f"row {decision.row}: {_describe_converted(decision.result)}"
     if not decision.result.startswith("{") and not decision.result.isprintable():
         return (
-            f"row {decision.row}: the result {decision.result!r} has an invisible character, which a payment's "
+            f"row {decision.row}: the result {_quote(decision.result)} has an invisible character, which a payment's "
             "reference cannot have; type the reference again"
         )
     return None
@@ -200,7 +207,7 @@ def build_declined_result(name: str) -> str:
     is_name = all(each.isidentifier() for each in name.split("."))
     if not is_name or len(name.encode()) > wire.ERROR_BYTES_MAX:
         raise InvalidCell(
-            f"{name!r} is not the name of an error class; give one from the function's final=, such as CardError"
+            f"{_quote(name)} is not the name of an error class; give one from the function's final=, such as CardError"
         )
     return wire.build_error_result(name)
 
@@ -218,13 +225,14 @@ def _read_row(row: spreadsheet.Row, options: ReadOptions) -> Decision | None:
         raise InvalidCell(
             "it has more cells than the header; put a cell that contains the separator in quotation marks"
         )
+    _refuse_oversized_cells(row)
     _refuse_converted_cells(row)
     is_exact = row.converted is not None
     action, typed = _read_action(cells["decision"]), strip_invisible(cells["result"])
     if not action:
         if typed and strip_invisible(cells["key"] + cells["token"]):
             raise InvalidCell(
-                f"it has the result {typed!r} but no decision; add one, or clear the result"
+                f"it has the result {_quote(typed)} but no decision; add one, or clear the result"
             )
         return None
     key, *other_spellings = _read_key(cells["key"], is_exact=is_exact)
@@ -239,6 +247,20 @@ def _read_row(row: spreadsheet.Row, options: ReadOptions) -> Decision | None:
         tuple(other_spellings),
         is_converted=_is_converted(typed, is_exact=is_exact),
     )
+
+
+def _quote(cell: str) -> str:
+    return repr(shorten(cell, QUOTED_CHARS_MAX))
+
+
+def _refuse_oversized_cells(row: spreadsheet.Row) -> None:
+    """Raise `InvalidCell` for a cell that is too long to be valid. Without a decision, only the result is read."""
+    names = row.cells if strip_invisible(row.cells["decision"]) else ("result",)
+    for name in names:
+        if len(cell := row.cells[name]) > CELL_CHARS_MAX:
+            raise InvalidCell(
+                f"the {name} {_quote(cell)} is too long; {_COPY_AGAIN if name in ('key', 'token') else 'shorten it'}"
+            )
 
 
 def _refuse_converted_cells(row: spreadsheet.Row) -> None:
@@ -258,7 +280,7 @@ def _read_action(cell: str) -> str:
     action = _WORD_GAP.sub("-", normalize_text(cell).removeprefix("'").casefold())
     if action not in ("", DONE, DECLINED, REOPEN, REOPEN_NEW_KEY):
         raise InvalidCell(
-            f"{cell!r} is not a decision; write done, declined, reopen or reopen-new-key, or leave the cell empty"
+            f"{_quote(cell)} is not a decision; write done, declined, reopen or reopen-new-key, or leave the cell empty"
         )
     return action
 
@@ -266,12 +288,12 @@ def _read_action(cell: str) -> str:
 def _read_key(cell: str, *, is_exact: bool) -> list[str]:
     """Return the possible spellings of the key in `cell`, most literal first. `is_exact` means that the cell is .xlsx text."""
     if not is_exact and (_SCIENTIFIC_NUMBER.fullmatch(cell) or _FORMULA_ERROR.fullmatch(cell)):
-        raise InvalidCell(f"a spreadsheet has turned the key into {cell!r}; {_COPY_AGAIN}")
+        raise InvalidCell(f"a spreadsheet has turned the key into {_quote(cell)}; {_COPY_AGAIN}")
     literal = cell if is_exact else cell.removeprefix("'")
     spellings = (literal, cell, strip_invisible(cell).removeprefix("'"), normalize_text(literal))
     valid = [each for each in dict.fromkeys(spellings) if check_key(each) is None]
     if not valid or not strip_invisible(cell):
-        raise InvalidCell(f"{cell!r} is not a valid key; {_COPY_AGAIN}")
+        raise InvalidCell(f"{_quote(cell)} is not a valid key; {_COPY_AGAIN}")
     return valid
 
 
@@ -279,7 +301,7 @@ def _read_token(cell: str) -> int:
     found = _TOKEN.fullmatch(normalize_text(cell).removeprefix("'"))
     token = 0 if found is None else int(found[1] or found[2])
     if not 0 < token <= wire.INTEGER_MAX:
-        raise InvalidCell(f"{cell!r} is not a token, which looks like t1234; {_COPY_AGAIN}")
+        raise InvalidCell(f"{_quote(cell)} is not a token, which looks like t1234; {_COPY_AGAIN}")
     return token
 
 
@@ -287,7 +309,7 @@ def _read_result(action: str, typed: str, options: ReadOptions, *, is_exact: boo
     if action in (REOPEN, REOPEN_NEW_KEY):
         if typed:
             raise InvalidCell(
-                f"{action} runs the work again, but the row has the result {typed!r}; write done, or clear the result"
+                f"{action} runs the work again, but the row has the result {_quote(typed)}; write done, or clear the result"
             )
         return None
     if action == DECLINED:
@@ -298,10 +320,10 @@ def _read_result(action: str, typed: str, options: ReadOptions, *, is_exact: boo
             )
         return build_declined_result(name)
     if _FORMULA_ERROR.fullmatch(typed):
-        raise InvalidCell(f"the result {typed!r} is a failed formula; type the result itself")
+        raise InvalidCell(f"the result {_quote(typed)} is a failed formula; type the result itself")
     if _SCIENTIFIC_NUMBER.fullmatch(typed) or (not is_exact and _ROUNDED_NUMBER.fullmatch(typed)):
         raise InvalidCell(
-            f"the result {typed!r} may be a rounded number; compare it with the provider's, and {_KEEP_DIGITS}"
+            f"the result {_quote(typed)} may be a rounded number; compare it with the provider's, and {_KEEP_DIGITS}"
         )
     is_read_as_text = options.is_text or options.result_field is not None
     if is_read_as_text and _is_converted(typed, is_exact=is_exact):
@@ -330,7 +352,7 @@ def _is_converted(cell: str, *, is_exact: bool) -> bool:
 
 def _describe_converted(text: str) -> str:
     return (
-        f"the result {text!r} may be a reference that a spreadsheet has formatted as a number or a date, or has lost; "
+        f"the result {_quote(text)} may be a reference that a spreadsheet has formatted as a number or a date, or has lost; "
         f"compare it with the provider's, and {_KEEP_DIGITS}"
     )
 
@@ -350,7 +372,7 @@ def _convert_typed_result(typed: str, options: ReadOptions) -> str:
         return msgspec.json.encode({options.result_field: text}).decode()
     if repaired is None:
         raise InvalidCell(
-            f'the result {text!r} is not JSON; write the return value, such as {{"id": "ch_1"}}, or pass --result-field NAME '
+            f'the result {_quote(text)} is not JSON; write the return value, such as {{"id": "ch_1"}}, or pass --result-field NAME '
             "if the function returns an object with that field, or --text if it returns str"
         )
     return repaired

@@ -55,7 +55,7 @@ def read_rows(text: str, required: Collection[str], optional: Collection[str]) -
     """Yield the data rows of CSV `text`, keeping only the `required` and `optional` columns. A missing cell reads as empty.
 
     Raises:
-        UnreadableFile: The header is missing or ambiguous, or a quoted cell does not end.
+        UnreadableFile: The header is missing or ambiguous, or a cell is too long or does not end.
     """
     if not text.strip():
         raise UnreadableFile("is empty; export the list again with `holdfast closed --csv`")
@@ -78,6 +78,11 @@ def read_rows(text: str, required: Collection[str], optional: Collection[str]) -
             if not is_header(named, required):
                 yield Row(number, named, any(map(str.strip, cells[len(header.titles) :])))
     except csv.Error as error:
+        if "field limit" in str(error):
+            remedy = "shorten it, or close its quotation mark" if '"' in text else "shorten it"
+            raise UnreadableFile(
+                f"has a cell of more than {csv.field_size_limit():,} characters in row {number + 1}; {remedy}"
+            ) from None
         raise UnreadableFile(
             f"has a misplaced quotation mark in row {number + 1} ({error}); inside a quoted cell, write it twice"
         ) from None

@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 
 
 PAGE_KEYS: Final = 200
-"""The keys that one query or script lists, which blocks Redis for a few milliseconds."""
+"""The keys that one query or script lists. That blocks Redis for a few milliseconds if each key has one holder.
+
+Up to 100 holders of each key are read, so a page of full semaphores takes about 200 milliseconds.
+"""
 PAGES_MAX: Final = 5
 """The pages that a ranking or a wait chain reads."""
 DOUBTS_COUNTED_MAX: Final = 100
