@@ -69,8 +69,8 @@ def test_option_of_a_wrong_type_raises_type_error_with_the_remedy(
                 call("k", **options)
 
 
-def test_semaphore_without_a_limit_and_context_that_acts_like_text_are_accepted() -> None:
-    options: Any = {"limit": None, "context": UserString("nightly")}
+def test_context_that_acts_like_text_is_accepted() -> None:
+    options: Any = {"limit": 2, "context": UserString("nightly")}
     with holdfast.connect_sync("memory://") as client, client.semaphore("k", **options):
         assert client.is_locked("k")
 

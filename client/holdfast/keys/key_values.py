@@ -105,14 +105,19 @@ def _is_unsaved_model(value: Any, kind: type) -> bool:
     return False
 
 
-def list_parts(value: Any, kind: type) -> list[Any]:
-    """Return the objects nested in `value`, in breadth-first order, without running any of their code."""
+def list_parts(value: Any, kind: type, *, only_compared: bool = False) -> list[Any]:
+    """Return the objects nested in `value`, in breadth-first order, without running any of their code.
+
+    `only_compared` leaves out the parts of an object that equals only itself.
+    """
     found = [(value, 0)]
     if kind is not type(value) and issubclass(kind, _CONTAINERS):  # behind a proxy
         found += [(each, 0) for each in islice(value, PARTS_MAX)]
     seen = {id(value)}
     for whole, depth in found:
         whole_kind = type(whole)
+        if only_compared and whole_kind.__eq__ is object.__eq__:
+            continue
         if issubclass(whole_kind, Enum):
             parts = [whole.value]
         elif whole_kind in _CONTAINERS:

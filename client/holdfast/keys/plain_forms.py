@@ -4,7 +4,7 @@
     a member of an enum with a data type                  the member's value
     a number                                              the first of `int`, `float`, `Decimal` and `Fraction` that equals it
     a date, a time, a duration or a UUID                  the built-in type, in UTC if it has an offset
-    a named tuple, a `frozenset`, a subclass of `dict`    a `tuple`, a `set`, or a `dict` in the order of its keys
+    a named tuple, a `frozenset`, or a mapping            a `tuple`, a `set`, or a `dict` in the order of its keys
 
 A value whose plain text is unknown, or must not be shown, raises `NoPlainText`. Plain texts are part of keys that running workers
 share, so a change to one needs an upgrade step.
@@ -13,6 +13,7 @@ share, so a change to one needs an upgrade step.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import MAX_EMAX, MIN_EMIN, Context, Decimal
 from enum import Enum
@@ -61,7 +62,7 @@ def find_plain_text(value: Any, text: str) -> str:
 def _find_plain_text_by_parts(whole: object, text: str) -> str:
     """Return the plain text of a container or a record. Only bools and exact numbers have a form that is safe to replace in it."""
     replacements = {}
-    for part in list_parts(whole, whole.__class__):
+    for part in list_parts(whole, whole.__class__, only_compared=True):
         kind: Any = type(part)  # `isinstance` would evaluate a lazy object
         if kind in PLAIN_TYPES or not (issubclass(kind, (str, *_SCALARS)) and is_shown(part, text)):
             continue
@@ -86,15 +87,15 @@ def _is_shortest(number: Decimal) -> bool:
 
 def _reshape(value: Any, text: str, outer: tuple[int, ...] = ()) -> Any:
     """Return `value` as built-in containers. Keep one of which `text` leaves out a part, because that may be a secret."""
-    if not isinstance(value, dict | tuple | list | frozenset) or id(value) in outer:
+    if not isinstance(value, Mapping | tuple | list | frozenset) or id(value) in outer:
         return value
     if len(value) > len(text):
         return value
-    parts = [*value, *value.values()] if isinstance(value, dict) else value
+    parts = [*value, *value.values()] if isinstance(value, Mapping) else value
     if not all(repr(each) in text for each in parts):
         return value
     outer = (*outer, id(value))
-    if isinstance(value, dict):
+    if isinstance(value, Mapping):
         items = [(key, _reshape(each, text, outer)) for key, each in value.items()]
         return dict(sorted(items, key=lambda item: repr(_find_plain_scalar(item[0]))))
     if isinstance(value, frozenset):

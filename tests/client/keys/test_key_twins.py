@@ -3,7 +3,7 @@
 import asyncio
 import enum
 import pickle
-from collections import OrderedDict
+from collections import OrderedDict, UserDict
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -104,6 +104,7 @@ COMPOSITE_TWINS = [
     (frozenset({1}), {1}),
     ({"b": 1, "a": 2}, {"a": 2, "b": 1}),
     (OrderedDict(a=1), {"a": 1}),
+    (UserDict(b=1, a=2), {"a": 2, "b": 1}),
     (("True", True), ("True", 1)),
     ((Decimal(1), 2), (1, 2)),
     (Price(Decimal("1.5")), Price(1.5)),
@@ -136,6 +137,7 @@ WITHOUT_TWIN = [
     enum.StrEnum("Text", ["eu"]).eu,
     enum.IntEnum("Number", ["low"]).low,
     enum.Enum("Plain", {"FULL": 1.0}).FULL,
+    (enum.Enum("Plain", {"FULL": 1.0}).FULL, 2),
     PurePosixPath("a/b"),
     ("a", 1, 0.5, Decimal("0.1"), date(2030, 1, 7)),
     Price(3, cost=Decimal("1.50")),
