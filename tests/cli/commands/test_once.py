@@ -158,10 +158,19 @@ def test_job_that_also_takes_a_lock_runs_once_for_its_period(job, endpoints):
 @pytest.mark.parametrize("options", [[], ["--verify=always"], ["--verify=period"]])
 def test_recover_looks_before_every_first_run(job, options):
     assert job.run(*options, "--recover=false").exit_code == 1
-    assert (job.run(*options, "--recover=true").exit_code, job.runs) == (0, [])
+    assert (job.run(*options, "--recover=test -d /").exit_code, job.runs) == (0, [])
     job.key += "+"
     assert job.run(*options, "--recover=false").exit_code == 1
     assert (job.run().exit_code, len(job.runs)) == (0, 1)  # the failed lookup has left no doubt
+
+
+@pytest.mark.parametrize("line", ["true", " : ", "exit 0;", "exit", "/usr/bin/true"])
+def test_recover_that_always_succeeds_is_refused_unless_it_is_only_asked_in_doubt(job, line):
+    for options in ([], ["--verify=always"]):
+        refused = job.run(*options, "--recover", line)
+        assert (refused.exit_code, job.runs) == (2, [])
+        assert "add --verify never" in refused.stderr
+    assert (job.run("--verify=never", "--recover", line).exit_code, len(job.runs)) == (0, 1)
 
 
 def test_first_run_without_a_lookup_exits_69_until_the_period_after_a_restore_ends(job):
@@ -250,7 +259,7 @@ def test_key_is_shared_with_a_python_function(job, endpoints):
             return {"id": (1, 2)}
 
         paid = pay(job.key, "paid")
-        assert job.run("--recover=true", "--result=1").exit_code == 0
+        assert job.run("--recover=test -d /", "--result=1").exit_code == 0
         assert pay(job.key, "paid") == paid
         for outcome, error in (("declined", KeyError), ("pending", holdfast.Pending)):
             job.key += "+"

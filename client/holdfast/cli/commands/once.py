@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from typing import Final
 
 import click
 import msgspec
@@ -14,6 +16,9 @@ from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
 from holdfast.cli.run import lock_runner, once_runner
 from holdfast.keys.key_validation import invalid_key_reason, quote_key
+
+_ALWAYS_SUCCEEDS: Final = re.compile(r"\s*((/usr)?(/bin/)?true|:|exit(\s+0)?)[\s;]*")
+"""A shell line that exits with 0 without looking at anything."""
 
 
 def _parse_exit_codes(
@@ -127,8 +132,8 @@ def once(
       other  unknown: KEY stays as it is, and COMMAND does not run
 
     Both get the signals and the environment variables of `holdfast lock`, such as HOLDFAST_FENCE, and
-    HOLDFAST_IDEMPOTENCY_KEY: a UUID for the provider, the same in every run for KEY. Each ends with the last process of
-    its group. Only COMMAND gets standard input and inherited descriptors. Redis cannot be the store.
+    HOLDFAST_IDEMPOTENCY_KEY: a UUID for the provider, the same in every run for KEY. Each ends with its last
+    descendant. Only COMMAND gets standard input and inherited descriptors. Redis cannot be the store.
 
     After a restore of the store, a first run without a lookup is refused until `holdfast verification end`. In another
     verification period, such as a new cluster's first 30 days, it prints a warning, even with -q.
@@ -140,7 +145,7 @@ def once(
       1          KEY is in doubt, pending or declined, or --recover failed, whatever -E says; COMMAND was not run
       2          invalid arguments, an unsuitable store, or no permission for KEY; COMMAND was not run
       69         try again later: the store is unavailable, has lost records, or is at a limit; COMMAND was not run
-      75         the lock was lost; a running COMMAND's group was signalled to stop, and KEY is then in doubt
+      75         the lock was lost; a running COMMAND was signalled to stop, and KEY is then in doubt
       126        COMMAND cannot be executed
       127        COMMAND does not exist
       128+n      signal n cancelled the wait or --recover; COMMAND was not run
@@ -151,6 +156,11 @@ def once(
         raise click.UsageError(f"the key {quote_key(key)} {reason}")
     if recover is not None and not recover.strip():
         raise click.UsageError("--recover is empty, which would report all work as done")
+    if recover is not None and verify != "never" and _ALWAYS_SUCCEEDS.fullmatch(recover):
+        raise click.UsageError(
+            f"--recover {recover!r} would mark every new key as done without running the command; "
+            "add --verify never, so that it only settles a key in doubt, or give a command that looks the work up"
+        )
     if recover is None and verify not in (None, "never"):
         raise click.UsageError("--verify needs a --recover that looks the work up")
     lock = lock_runner.LockCommandArguments(
