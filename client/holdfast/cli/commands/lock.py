@@ -84,15 +84,16 @@ def lock(
       holdfast lock -w 30 -E 99 payments/1234/collect -- python collect.py 1234
       holdfast lock --holders 3 psp -- python reconcile.py
 
-    COMMAND runs in its own process group, and signals are forwarded to it. The lock is held until the last process of
-    that group has ended; a daemon that leaves the group is not covered. A signal that arrives before the lock is
-    acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been interrupted
-    (Ctrl-C, SIGQUIT, SIGHUP or SIGTERM). COMMAND gets the terminal when it needs it, and Ctrl-C also stops a calling script.
+    COMMAND runs in its own process group, and signals are forwarded to it. The lock is held until its last
+    descendant has ended, other than a daemon (outside Linux: the last process of that group). A signal that arrives before
+    the lock is acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been
+    interrupted (Ctrl-C, SIGQUIT, SIGHUP or SIGTERM). COMMAND gets the terminal when it needs it, and Ctrl-C also stops a
+    calling script.
 
-    COMMAND is killed before its lease can end. If renewals fail, its group gets SIGTERM when the smaller of --grace and a third
+    COMMAND is killed before its lease can end. If renewals fail, its processes get SIGTERM when the smaller of --grace and a third
     of --ttl is left, and SIGKILL at the lease's end. The lock then counts as lost, however COMMAND exits. If this process
-    is killed, the group gets SIGTERM at once, and SIGKILL after --grace or at the lease's end, whichever comes first;
-    under an outer `holdfast` command, it gets SIGKILL at once.
+    is killed, they get SIGTERM at once, and SIGKILL after --grace or at the lease's end, whichever comes first;
+    under an outer `holdfast` command, they get SIGKILL at once.
 
     Put `sudo` or `su` before `holdfast`, not into COMMAND. Work that they start may leave the group, or belong to a user
     whom this process may not signal. Such work is not stopped, and can run beside the next holder.

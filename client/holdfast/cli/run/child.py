@@ -1,8 +1,9 @@
 """Runs the child command of `holdfast lock` or `holdfast once` in its own process group and forwards signals to it.
 
-`run_child` returns when the last process of the group has ended, so that the caller holds its lock until then. If the caller
-is cancelled or killed, or its lease is about to end, the group is stopped. A process that leaves the group, as a daemon does, is
-neither awaited nor stopped. A member that this process may not signal is awaited while the lock lasts, and named in a warning.
+`run_child` returns when the last descendant has ended, so that the caller holds its lock until then. If the caller is cancelled
+or killed, or its lease is about to end, the descendants are stopped. A process that starts a session, as a daemon does, is
+neither awaited nor stopped (`descendants.py`). One that this process may not signal is awaited while the lock lasts, and named in
+a warning.
 """
 
 from __future__ import annotations
@@ -18,16 +19,12 @@ from typing import Any, Final
 
 from holdfast.cli.output import print_notice
 from holdfast.cli.run.group_stopper import GroupStopper
-from holdfast.cli.run.process_group import (
-    describe_forbidden,
-    list_running,
-    signal_group,
-    wait_until_ended,
-    wait_until_only,
-)
+from holdfast.cli.run.process_group import is_witness, list_running, signal_group
 from holdfast.cli.run.scripts import add_shell_if_needed
+from holdfast.cli.run.subreaper import Subreaper
 from holdfast.cli.run.terminal import KEYBOARD_SIGNALS, Terminal
-from holdfast.cli.run.witness import Witness, is_witness, list_programs
+from holdfast.cli.run.waiting import wait_until_ended, wait_until_only
+from holdfast.cli.run.witness import Witness, list_programs
 from holdfast.runtime.signals import signals_to_handle
 from holdfast.sessions.lease import Lease
 
@@ -121,19 +118,25 @@ async def run_child(
     stopping: Callable[[], None] = lambda: None,
     started: Callable[[], None] = lambda: None,
 ) -> int:
-    """Run `command` until its process group has ended, and return its exit status (negative if a signal killed it).
+    """Run `command` until its last descendant has ended, and return its exit status (negative if a signal killed it).
 
     With `inherits_input`, the command gets standard input and all other descriptors that this process has inherited.
-    On cancellation, calls `stopping`, sends SIGTERM to the group and SIGKILL after `grace` seconds, then re-raises.
-    If `lease` is about to end, the group stopper stops the group; `stopping` is called then too, and the status is returned.
+    On cancellation, calls `stopping`, sends SIGTERM to the descendants and SIGKILL after `grace` seconds, then re-raises.
+    If `lease` is about to end, the group stopper stops them; `stopping` is called then too, and the status is returned.
     Raises OSError if the command cannot be executed; `started` has not been called then.
     """
-    with GroupStopper(lease, grace, stopping) as stopper, relay.terminal.share():
+    with (
+        GroupStopper(lease, grace, stopping, environment) as stopper,
+        relay.terminal.share(),
+        contextlib.ExitStack() as cleanup,
+    ):
         try:
             with Witness(relay.note_child_signal) as witness:
+                subreaper = cleanup.enter_context(Subreaper())
                 process = _start_process(
                     command, environment, relay, stopper, witness, inherits_input
                 )
+                subreaper.spare(process.pid)
                 started()
                 status = await _wait_for_leader(process, relay, stopper, stopping)
                 relay.terminal.take_back()  # while the witness still sees a Ctrl-C
@@ -154,7 +157,7 @@ async def _wait_for_leader(
     stopper: GroupStopper,
     stopping: Callable[[], None],
 ) -> int:
-    """Wait for `process` and return its exit status. Meanwhile, forward signals to its process group."""
+    """Wait for `process` and return its exit status. Meanwhile, forward signals."""
     with relay.route_to(functools.partial(_forward_signal, stopper)):
         # Waiting in a thread is the only method that works on every platform and event loop.
         ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
@@ -170,7 +173,7 @@ async def _wait_for_leader(
 async def _wait_for_leftovers(
     relay: SignalRelay, stopper: GroupStopper, stopping: Callable[[], None]
 ) -> signal.Signals | None:
-    """Wait for the processes left in the group after its leader exits. If a stop signal arrives, kill them and return that signal.
+    """Wait for the descendants that are left after the child exits. If a stop signal arrives, kill them and return that signal.
 
     Ctrl-C is not merely forwarded, because the background processes of a script ignore it.
     """
@@ -198,10 +201,10 @@ async def _wait_for_leftovers(
                     # A process that has asked for the terminal between two witnesses asks again.
                     signal_group(group, signal.SIGCONT)
                 await wait_until_only(group, is_witness)
-        await wait_until_ended(group)
+        await wait_until_ended(stopper.descendants)
 
     ended = asyncio.ensure_future(wait_with_witness())
-    notice_timer = loop.call_later(LEFTOVER_NOTICE_SECONDS, _print_leftover_notice, group)
+    notice_timer = loop.call_later(LEFTOVER_NOTICE_SECONDS, _print_leftover_notice, stopper)
     with relay.route_to(handle_signal):
         try:
             events: list[asyncio.Future[Any]] = [ended, stop]
@@ -221,22 +224,29 @@ async def _wait_for_leftovers(
     return stop.result() if stop.done() else None
 
 
-def _print_leftover_notice(group: int) -> None:
-    running = list_programs(group)
-    if (forbidden := describe_forbidden(group)) is None:
+def _print_leftover_notice(stopper: GroupStopper) -> None:
+    forbidden = stopper.describe_forbidden()
+    running = sorted(pid for group in stopper.descendants.groups for pid in list_programs(group))
+    if forbidden is None:
         remedy = "Ctrl-C or SIGTERM stops them, and the run then counts as interrupted"
     else:
         remedy = f"holdfast may not signal {forbidden}; stop them as that user"
+    processes = running or f"in group {stopper.group}"
     print_notice(
-        f"the command has exited; holding the lock while waiting for its leftover processes {running or f'in group {group}'}. "
-        f"{remedy}"
+        f"the command has exited; holding the lock while waiting for its leftover processes {processes}. {remedy}"
     )
 
 
 def _forward_signal(stopper: GroupStopper, number: signal.Signals) -> None:
-    stopper.send_signal(number)
+    """Send a stop signal to all descendants. Any other is meant for the program, and would kill a `timeout` in another group."""
     if number in STOP_SIGNALS:
-        signal_group(stopper.group, signal.SIGCONT)  # a suspended process must resume to handle it
+        stopper.send_signal(number)
+        stopper.descendants.send_signal(
+            signal.SIGCONT
+        )  # a suspended process must resume to handle it
+    elif stopper.group in stopper.descendants.groups:
+        signal_group(stopper.group, number)
+        stopper.warn_of_forbidden_members()
 
 
 def _start_process(
@@ -272,8 +282,8 @@ def _start_process(
 
 
 async def _terminate_group(stopper: GroupStopper, ended: asyncio.Future[Any]) -> None:
-    """Send SIGTERM to the watched group, and SIGKILL as soon as `ended` is done or the grace period has passed."""
+    """Send SIGTERM to the descendants, and SIGKILL as soon as `ended` is done or the grace period has passed."""
     _forward_signal(stopper, signal.SIGTERM)
     await asyncio.wait([ended], timeout=stopper.grace)
-    # Kill the group even if the child has exited: its descendants have lost the lock too.
+    # Even if the child has exited: its descendants have lost the lock too.
     stopper.send_signal(signal.SIGKILL)

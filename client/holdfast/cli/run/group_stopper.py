@@ -1,4 +1,4 @@
-"""Ends the child's process group before its lease can end, even if `holdfast` itself is killed, suspended or blocked.
+"""Ends the child and its descendants before its lease can end, even if `holdfast` itself is killed, suspended or blocked.
 
 A helper process reads the lease's deadline from a pipe after each renewal. With a TTL of 10 s and a grace period of 5 s:
 
@@ -8,13 +8,13 @@ A helper process reads the lease's deadline from a pipe after each renewal. With
     10.0 s  the store may grant the lock to the next holder
 
 If this process dies, the pipe closes, and the helper sends SIGTERM at once. It sends SIGKILL instead if the group already had a
-SIGTERM from this process, or if this command is nested in another one, whose signals do not reach the inner child's group:
+SIGTERM from this process, or if this command is nested in another one, whose signals may not reach the inner child:
 
     time 0  the outer lease ends, and the inner `holdfast` gets SIGKILL; under `--grace 0`, it has seen no SIGTERM
     time 1  the outer lock has a new holder, so the inner child must get no grace period
 
-The alternative, PR_SET_PDEATHSIG, works only on Linux, knows no deadline, and misses grandchildren. A child that moves to
-another group or session, as daemons do, is not covered. Nor is a process of another user, which only root may signal.
+The alternative, PR_SET_PDEATHSIG, works only on Linux, knows no deadline, and misses grandchildren. A process that starts a
+session, as daemons do, is not covered (`descendants.py`). Nor is a process of another user, which only root may signal.
 """
 
 from __future__ import annotations
@@ -25,18 +25,14 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Final, Self
 
 from holdfast.cli.output import print_warning
-from holdfast.cli.run.process_group import (
-    describe_forbidden,
-    list_running,
-    read_status,
-    signal_group,
-)
-from holdfast.cli.run.witness import is_witness
-from holdfast.runtime.boot_clock import BOOT_CLOCK_ID, boot_seconds
+from holdfast.cli.run.descendants import Descendants
+from holdfast.cli.run.process_group import describe_forbidden, is_witness, list_running, read_status
+from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.clock import BootClock
 from holdfast.sessions.lease import RISK_FRACTION, Lease
 
@@ -46,53 +42,39 @@ EXTRA_RENEWAL_POLL_SECONDS: Final = 0.25
 """The longest time between two looks at a lease, which extra renewals extend ahead of schedule."""
 
 _PROGRAM: Final = """
-import os, select, signal, sys, time
+import importlib, os, signal, sys, types
 signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-BOOT_CLOCK_ID, grace, warning = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
-def attempt(call, *arguments):
-    try:
-        call(*arguments)
-    except (BrokenPipeError, PermissionError):
-        pass
-group, pipes, terminated_at, wait = 0, [0], None, None
-while True:
-    while select.select(pipes, [], [], wait)[0]:
-        wait = 0
-        if words := os.read(0, 65536).split():
-            group, deadline, skips_grace = int(words[-3]), float(words[-2]), int(words[-1])
-        else:
-            pipes = []
-    if not group:
-        break
-    now = time.clock_gettime(BOOT_CLOCK_ID)
-    attempt(os.killpg, group, 0)
-    if not pipes and skips_grace:
-        deadline = now
-    elif terminated_at is None and (not pipes or now >= deadline - warning):
-        terminated_at = now
-        attempt(os.write, 1, b"!")
-        attempt(os.killpg, group, signal.SIGTERM)
-        attempt(os.killpg, group, signal.SIGCONT)
-    kill_at = deadline if terminated_at is None else min(deadline, terminated_at + grace)
-    if now >= kill_at:
-        os.killpg(group, signal.SIGKILL)
-        break
-    wait = min(0.25, (deadline - warning if terminated_at is None else kill_at) - now)
+module = os.environ["STOPPER_MODULE"]
+package = types.ModuleType(module.partition(".")[0])
+package.__path__ = [os.environ["STOPPER_PACKAGE"]]
+sys.modules[package.__name__] = package
+importlib.import_module(module).main()
 """
-"""The helper's source code. It writes to its output before it signals the group, and ends with an error once the group is gone.
-
-It wakes four times a second, because the timeout of `select` does not count a system suspend.
-"""
+"""Starts `stopper_helper.py` without running the package's `__init__.py`, which imports third-party packages."""
+_PROGRAM_VARIABLES: Final = {
+    "STOPPER_PACKAGE": str(Path(__file__).absolute().parents[2]),
+    "STOPPER_MODULE": "holdfast.cli.run.stopper_helper",
+}
+"""Where the helper finds its code. As arguments, these would put "holdfast" into its command line."""
 
 
 class GroupStopper:
-    """A helper process that stops the child's group when `lease` is about to end, or when this process dies.
+    """A helper process that stops the child and its descendants when `lease` is about to end, or when this process dies.
 
     Use it as a context manager around the child's lifetime. `grace` is the longest time between SIGTERM and SIGKILL, in seconds.
     `stopping` is called, at the latest when the block ends, if the group was signalled. It may be called more than once.
+    `environment` is that of the child.
     """
 
-    def __init__(self, lease: Lease, grace: float, stopping: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        lease: Lease,
+        grace: float,
+        stopping: Callable[[], None],
+        environment: Mapping[str, str],
+    ) -> None:
+        self.descendants: Final = Descendants.of_next_child()
+        self._environment = environment
         self.grace: Final = grace
         self.group = 0
         self._lease, self._stopping = lease, stopping
@@ -106,9 +88,12 @@ class GroupStopper:
         warning = min(self.grace, self._lease.ttl * RISK_FRACTION)
         # The path of a virtual environment may contain "holdfast", and a kill by that name must miss the helper.
         python = os.path.realpath(sys.executable)
+        processes = (os.getpid(), self.descendants.session, *self.descendants.foreign_groups)
+        arguments = map(str, (self.grace, warning, *processes))
         try:
             self._helper = subprocess.Popen(  # noqa: S603 - a fixed program and numbers
-                [python, "-IS", "-c", _PROGRAM, *map(str, (BOOT_CLOCK_ID, self.grace, warning))],
+                [python, "-IS", "-c", _PROGRAM, *arguments],
+                env={**self._environment, **_PROGRAM_VARIABLES},
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -136,19 +121,26 @@ class GroupStopper:
     def register_process_group(self, group: int) -> None:
         """Record the group of the child that has started, and keep its deadline up to date."""
         self.group = group
+        self.descendants.add_group(group)
         self._follower = asyncio.create_task(self._follow_lease())
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal to the group from this process, and warn if some of its members may not get it."""
+        """Send a signal to the descendants from this process, and warn if some may not get it."""
         if number == signal.SIGTERM:
             self._skips_grace = True
             self._send_state()
-        signal_group(self.group, number)
+        self.descendants.send_signal(number)
         self.warn_of_forbidden_members()
 
+    def describe_forbidden(self) -> str | None:
+        """Name the descendants that neither this process nor the helper may signal, or return None if none is found."""
+        self.descendants.find()
+        descriptions = map(describe_forbidden, sorted(self.descendants.groups))
+        return " and ".join(filter(None, descriptions)) or None
+
     def warn_of_forbidden_members(self) -> None:
-        """Warn, at most once, if the group has processes that neither this process nor the helper may signal."""
-        if self._has_warned or (forbidden := describe_forbidden(self.group)) is None:
+        """Warn, at most once, if there are descendants that neither this process nor the helper may signal."""
+        if self._has_warned or (forbidden := self.describe_forbidden()) is None:
             return
         self._has_warned = True
         print_warning(
@@ -172,6 +164,7 @@ class GroupStopper:
         while (now := boot_seconds()) < lease.deadline:
             self._send_state()
             self._read_report()
+            self.descendants.forget_ended_groups()
             look_at = min(lease.renewal_due_at(), now + EXTRA_RENEWAL_POLL_SECONDS)
             await clock.sleep_until(max(look_at, now + RENEWAL_POLL_SECONDS))
         self.send_signal(signal.SIGKILL)
@@ -186,7 +179,7 @@ class GroupStopper:
         if self._helper is not None and self._helper.stdin is not None:
             # A fixed width, so that no read of the helper ends inside a line.
             line = f"{self.group} {self._lease.deadline} {self._skips_grace:d}".ljust(64)
-            # The helper ends with the group. If it was killed instead, `_follow_lease` still keeps the deadline.
+            # If the helper was killed, `_follow_lease` still keeps the deadline.
             with contextlib.suppress(BrokenPipeError):
                 self._helper.stdin.write(line.encode())
 

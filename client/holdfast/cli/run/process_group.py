@@ -3,11 +3,12 @@
 A zombie is dead, but stays in its group until it is reaped, and PID 1 of a container may never reap it.
 On Linux, /proc identifies zombies. Elsewhere every group member counts as alive; on macOS, launchd reaps orphans at once.
 A stopped process always counts as alive.
+
+The helper of `group_stopper.py` imports this module at each start, so it must not import asyncio or a third-party package.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import sys
@@ -16,9 +17,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 PROC: Final = Path("/proc")
-POLL_SECONDS_MIN: Final = 0.005
-POLL_SECONDS_MAX: Final = 0.2
-"""The longest time between two looks at a group. No system call waits for the end of a group."""
+WITNESS_ARGUMENT: Final = "--witness-of-process-group"
+"""The argument by which a witness (`witness.py`) is recognized."""
 ANCESTORS_MAX: Final = 256
 """The longest chain of parents that is followed. Reused process ids could form a cycle."""
 
@@ -28,9 +28,15 @@ class ProcessStatus(NamedTuple):
 
     state: str
     parent: int
+    group: int
     threads: int
     ignored_mask: int
     intercepted_mask: int
+
+    @property
+    def is_zombie(self) -> bool:
+        """Whether the process is dead. One whose first thread has exited has the same state while its other threads run."""
+        return self.state == "Z" and self.threads <= 1
 
     def ignores(self, number: int) -> bool:
         """Return whether the process ignores a signal."""
@@ -69,38 +75,13 @@ def _is_refused(send: Callable[[int, int], None], target: int) -> bool:
     return False
 
 
-async def wait_until_ended(group: int) -> None:
-    """Wait until the process group is empty or has only zombies. The caller must already have reaped the group's leader."""
-    seconds = POLL_SECONDS_MIN
-    zombies: dict[int, bool] = {}
-    while _has_members(group):
-        members = _read_members(group)
-        # time 0: /proc is listed; time 1: a member forks and exits; time 2: it is read as a zombie. A second look finds its child.
-        if members and members == zombies:
-            return
-        zombies = {} if any(members.values()) else members
-        await asyncio.sleep(seconds)
-        seconds = min(2 * seconds, POLL_SECONDS_MAX)
-
-
-async def wait_until_only(group: int, is_exempt: Callable[[int], bool]) -> None:
-    """Wait until /proc shows only exempt processes in the group. The caller must already have reaped the group's leader."""
-    seconds = POLL_SECONDS_MIN
-    while _has_members(group) and not all(map(is_exempt, list_running(group))):
-        await asyncio.sleep(seconds)
-        seconds = min(2 * seconds, POLL_SECONDS_MAX)
-
-
 def list_running(group: int) -> list[int]:
     """Return the ids of a group's processes other than zombies, as far as /proc shows them."""
     return sorted(pid for pid, is_running in _read_members(group).items() if is_running)
 
 
-def _has_members(group: int) -> bool:
-    # As the first process of a container, this process becomes the parent of orphans.
-    with contextlib.suppress(ChildProcessError):  # it has no child in the group
-        while os.waitpid(-group, os.WNOHANG)[0]:
-            pass
+def group_exists(group: int) -> bool:
+    """Return whether a process group has members, which may be zombies."""
     try:
         os.killpg(group, 0)
     except ProcessLookupError:
@@ -110,27 +91,46 @@ def _has_members(group: int) -> bool:
     return True
 
 
-def _read_members(group: int) -> dict[int, bool]:
-    """Map each PID in the process group to True if alive, or False for a zombie. Return an empty dict without a usable /proc."""
+def list_processes() -> list[int]:
+    """Return the ids of all processes, or none without a /proc of this process's namespace."""
     try:
         is_own_namespace = (PROC / "self").readlink().name == str(os.getpid())
-        names = [each.name for each in PROC.iterdir()] if is_own_namespace else []
+        names = os.listdir(PROC) if is_own_namespace else []  # noqa: PTH208 - paths cost more, several times a second
     except OSError:
-        return {}
-    members = {}
-    for pid in map(int, filter(str.isdecimal, names)):
-        with contextlib.suppress(ProcessLookupError, PermissionError):  # it has ended, or is hidden
-            if os.getpgid(pid) == group:
-                members[pid] = not _is_zombie(pid)
-    return members
+        return []
+    return [int(name) for name in names if name.isdecimal()]
+
+
+def list_session(session: int) -> list[int]:
+    """Return the ids of a session's processes, as far as /proc shows them."""
+    return _select_processes(lambda pid: os.getsid(pid) == session)
+
+
+def _select_processes(is_wanted: Callable[[int], bool]) -> list[int]:
+    selected = []
+    for pid in list_processes():
+        try:
+            if is_wanted(pid):
+                selected.append(pid)
+        except ProcessLookupError, PermissionError:  # it has ended, or is hidden
+            continue
+    return selected
+
+
+def _read_members(group: int) -> dict[int, bool]:
+    """Map each PID in the process group to True if alive, or False for a zombie. Return an empty dict without a usable /proc."""
+    members = _select_processes(lambda pid: os.getpgid(pid) == group)
+    return {pid: not _is_zombie(pid) for pid in members}
 
 
 def _is_zombie(pid: int) -> bool:
     status = read_status(pid)
-    if status is None:  # if it has just ended, the next look omits it
-        return False
-    # A process whose first thread has exited shows as a zombie while its other threads run.
-    return status.state == "Z" and status.threads <= 1
+    return status is not None and status.is_zombie  # if it has just ended, the next look omits it
+
+
+def is_witness(pid: int) -> bool:
+    """Return whether /proc shows that a process is the witness of this or another command."""
+    return WITNESS_ARGUMENT.encode() in read_proc_file(pid, "cmdline").split(b"\0")
 
 
 def list_ancestors(pid: int) -> list[int]:
@@ -159,6 +159,7 @@ def read_status(pid: int) -> ProcessStatus | None:
     return ProcessStatus(
         state=fields[0].decode(),
         parent=int(fields[1]),
+        group=int(fields[2]),
         threads=int(fields[17]),
         ignored_mask=ignored,
         intercepted_mask=blocked | ignored | handled,

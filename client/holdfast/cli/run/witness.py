@@ -20,13 +20,11 @@ from collections.abc import Callable
 from typing import IO, Final, Self, cast
 
 from holdfast.cli.output import print_warning
-from holdfast.cli.run.process_group import list_running, read_proc_file
+from holdfast.cli.run.process_group import WITNESS_ARGUMENT, is_witness, list_running
 
 JOIN_SECONDS_MAX: Final = 5.0
 """The longest wait for a witness to start, which usually takes 10 ms."""
 
-_NAME: Final = "--witness-of-process-group"
-"""The argument by which a witness is recognized."""
 _PROGRAM: Final = """
 import os, signal
 os.setpgid(0, int(os.read(0, 64)))
@@ -62,7 +60,7 @@ class Witness:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             self._helper = subprocess.Popen(  # noqa: S603 - a fixed program
-                [sys.executable, "-IS", "-c", _PROGRAM, _NAME],
+                [sys.executable, "-IS", "-c", _PROGRAM, WITNESS_ARGUMENT],
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -111,11 +109,6 @@ class Witness:
         for number in numbers:
             if number != 0:
                 self._report(signal.Signals(number))
-
-
-def is_witness(pid: int) -> bool:
-    """Return whether /proc shows that a process is the witness of this or another command."""
-    return _NAME.encode() in read_proc_file(pid, "cmdline").split(b"\0")
 
 
 def list_programs(group: int) -> list[int]:
