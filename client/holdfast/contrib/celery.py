@@ -28,9 +28,9 @@ import weakref
 from contextvars import ContextVar
 from dataclasses import replace
 from types import MappingProxyType, MethodType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, cast
 
-from celery import Task
+from celery import Task, bootsteps, signals
 from celery.app.task import Context
 from celery.exceptions import Ignore, ImproperlyConfigured, Reject, Retry, SoftTimeLimitExceeded
 from celery.utils.time import get_exponential_backoff_interval
@@ -43,7 +43,7 @@ from holdfast.contrib._celery_attempt import (
     complete_error_args,
     refuse_unfinished_coroutines,
 )
-from holdfast.contrib._celery_options import warn_of_misnamed_options
+from holdfast.contrib._celery_options import refuse_key_without_base, refuse_misnamed_options
 from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
@@ -191,7 +191,6 @@ class _LockingTask(_Task):
     """Maximum number of requeues before the task fails."""
 
     abstract = True
-    _has_checked_names: ClassVar[bool]
     _around_call: Callable[..., Any]
     _around_run: Callable[..., Any]
 
@@ -201,16 +200,18 @@ class _LockingTask(_Task):
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
-        """Reject a function whose code would run after the release, and warn of misnamed options."""
+        """Reject a function whose code would run after the release, and misnamed options."""
         super().on_bound(app)
         cls._install_hooks()  # `task_annotations` may have replaced the methods
-        if "_has_checked_names" not in vars(cls):  # Celery may bind a task repeatedly
-            cls._has_checked_names = True
-            warn_of_misnamed_options(cls, OnceTask if issubclass(cls, OnceTask) else LockedTask)
+        cls._check_option_names()
         if is_coroutine_or_generator(cls.run):
             raise TypeError(
                 f"the task {cls.name} is a coroutine or a generator, so its body would run outside the lock; use a plain function"
             )
+
+    @classmethod
+    def _check_option_names(cls) -> None:
+        refuse_misnamed_options(cls, OnceTask if issubclass(cls, OnceTask) else LockedTask)
 
     @classmethod
     def _install_hooks(cls) -> None:
@@ -316,6 +317,29 @@ class _LockingTask(_Task):
                 raise Reject(failure, requeue=True) from failure
             raise error from failure  # it was acknowledged already, and a failure is visible, unlike a dropped message
         raise Retry(exc=error, when=seconds, sig=signature) from error  # type: ignore[arg-type]  # int is a Real
+
+
+class _TaskCheck(bootsteps.Step):
+    """The step of a worker's start that refuses tasks which would run without their lock."""
+
+    def __init__(self, parent: Any, **options: Any) -> None:
+        super().__init__(parent, **options)
+        for task in map(type, parent.app.tasks.values()):
+            if issubclass(task, _LockingTask):
+                # Celery keeps a task whose binding has failed, and a signal may have swallowed that error.
+                task._check_option_names()  # noqa: SLF001 - a class of this module
+            else:
+                refuse_key_without_base(task)
+
+
+@signals.worker_init.connect
+def _prepare_worker(sender: Any, **_: object) -> None:
+    """Add `_TaskCheck` to a worker that starts. Celery would only log an exception of this receiver."""
+    app = sender.app
+    app.steps["worker"].add(_TaskCheck)
+    address = app.conf.get("holdfast_address")
+    if isinstance(address, str) and address.strip().lower().startswith("memory:"):
+        client_of(app)  # the pool's processes inherit it, so that only one of them can lock
 
 
 class _LockedCall(LockScope):
