@@ -66,6 +66,8 @@ DISK_LIMIT: Final = "disk"
 
 BODY_BYTES_MAX: Final = 64 * 1024
 LIST_LIMIT_MAX: Final = 1_000
+REPORTED_FORCED_TOKENS_MAX: Final = 1_000
+"""The maximum number of force-released tokens that a session reports until its client releases them."""
 INTEGER_MAX: Final = 2**53 - 1
 """The largest integer that every JSON reader keeps exactly."""
 

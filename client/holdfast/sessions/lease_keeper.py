@@ -31,7 +31,7 @@ from holdfast.sessions.lease import LeasePhase
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection
 
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
@@ -93,8 +93,8 @@ class SessionProtocol(Protocol):
     def end_if_cluster_ended_it(self, response: Response) -> None:
         """End the session locally if the response says that the cluster has ended it."""
 
-    def handle_forced_releases(self, tokens: Iterable[int]) -> None:
-        """Handle an operator's forced release of the holds with these tokens."""
+    def handle_forced_list(self, tokens: Collection[int], asked_at: float) -> None:
+        """Handle the store's list of forced tokens, which is no older than `asked_at`."""
 
     def look_for_revivals(self) -> None:
         """Start a search for holds and waits that the store has revived, if one is needed."""
@@ -269,8 +269,7 @@ class LeaseKeeper:
         self._stalled_seconds = 0.0
         self._session.format_level = renewed.format_level
         self._session.on_cluster_id(renewed.cluster_id, response.sent_at)
-        if renewed.forced:
-            self._session.handle_forced_releases(renewed.forced)
+        self._session.handle_forced_list(renewed.forced, response.sent_at)
         self._session.look_for_revivals()
 
     def _record_renewal_failure(self, message: str) -> None:

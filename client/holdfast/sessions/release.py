@@ -44,8 +44,8 @@ class ReleasingSession(HoldSession, Protocol):
     def call_on_lost(self, hold: ClientHold) -> None:
         """Start the `on_lost` callbacks of a lock."""
 
-    def end_if_cluster_ended_it(self, response: Response) -> None:
-        """End the session locally if the response says that the cluster has ended it."""
+    def follow_end_response(self, hold: ClientHold, response: Response) -> None:
+        """Act on what the response to the release of `hold` says about the session."""
 
     def end_if_retired_and_idle(self) -> None:
         """End the session if it no longer accepts acquires and has no holds."""
@@ -108,7 +108,7 @@ async def _follow_end_of_hold(
         else:
             hold.lose_at_release(LossCode.SESSION_ENDED, cause)
         session.call_on_lost(hold)
-    session.end_if_cluster_ended_it(refusal)
+    session.follow_end_response(hold, refusal)
     session.forget(hold)
     session.end_if_retired_and_idle()
     await asyncio.sleep(0)  # the callbacks begin before the block raises

@@ -68,7 +68,7 @@ from holdfast.sessions.request_ids import RequestIdAllocator
 from holdfast.sessions.revivals import RevivalSearch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from holdfast.connection.requester import FirstTry, Requester
     from holdfast.connection.stream.pending_call import PendingCall
@@ -83,6 +83,9 @@ IDLE_CHECK_SECONDS: Final = 3.0
 LATE_RESPONSE_SECONDS: Final = 0.1
 """The time that an event loop gets after a stall to read the responses that have arrived meanwhile."""
 
+TOO_MANY_FORCED_MESSAGE: Final = (
+    "an operator has ended more holds of the session than the store can list"
+)
 LEFT_TO_EXPIRE_MESSAGE: Final = "a hold is left to expire: the client's event loop has closed"
 
 
@@ -122,6 +125,8 @@ class Session:
         self._holds: dict[ClientHold, None] = {}
         self._cleaning: dict[ClientHold, asyncio.Task[None]] = {}
         """The ended holds whose release or cancel is not acknowledged yet, each with the task that sends it."""
+        self._unlisted_forces: dict[int, float] = {}
+        """The forced tokens that their holders' own calls have taken off the store's list since the last renewal, and when."""
         self._acknowledged_cleanups = 0
         self._is_store_silent = False
         """Whether no such task has succeeded during the last wait for one on this event loop, or since."""
@@ -411,7 +416,7 @@ class Session:
             return  # the closing session sends the request
         self._acknowledged_cleanups += 1
         self._is_store_silent = False
-        self.end_if_cluster_ended_it(response)
+        self.follow_end_response(hold, response)
         self._finish_and_untrack(hold)
         hold.drop_references()
 
@@ -495,7 +500,7 @@ class Session:
         raise error
 
     def _follow_refusal(self, hold: ClientHold, response: Response) -> None:
-        self.end_if_cluster_ended_it(response)
+        self.follow_end_response(hold, response)
         if response.code == wire.Code.NOT_HELD:
             ended = decode_problem(response.body).ended or "over"
             if ended == "forced":
@@ -504,6 +509,41 @@ class Session:
                 self._lose(hold, LossCode.SESSION_ENDED, f"the cluster reports the hold as {ended}")
 
     # -- losses
+
+    def follow_end_response(self, hold: ClientHold, response: Response) -> None:
+        """Act on what the response to a request about `hold`, such as its release, says about the session."""
+        self.end_if_cluster_ended_it(response)
+        if response.code == wire.Code.NOT_HELD and decode_problem(response.body).ended == "forced":
+            self._unlisted_forces[hold.token] = self._now()
+
+    def handle_forced_list(
+        self, tokens: Collection[int], asked_at: float, *, is_pushed: bool = False
+    ) -> None:
+        """Handle the store's list of forced tokens, which is no older than `asked_at`.
+
+        A full list may have dropped any token, so every lock is then lost. They are left to expire, because their holders may
+        still work. A release takes its token off the list, and so counts too:
+
+            0.0 s   an operator ends 1,100 holds; the list keeps the last 1,000
+            0.1 s   one of those holders releases its lock
+            1.0 s   a renewal lists 999 tokens
+        """
+        unlisted = self._unlisted_forces.copy()
+        if not (tokens or unlisted):
+            return
+        for token, learned_at in unlisted.items():
+            if learned_at < asked_at:
+                del self._unlisted_forces[token]
+        self.handle_forced_releases(tokens, is_pushed=is_pushed)
+        is_full = (
+            len({*tokens, *unlisted, *self._list_releases_in_transit()})
+            >= wire.REPORTED_FORCED_TOKENS_MAX
+        )
+        if is_full and not getattr(self.requester.transport, "finds_missing_holds", False):
+            self.end(TOO_MANY_FORCED_MESSAGE)
+
+    def _list_releases_in_transit(self) -> set[int]:
+        return {each.token for each in list(self._holds) if each.state == "released"}
 
     def handle_forced_releases(self, tokens: Iterable[int], *, is_pushed: bool = False) -> None:
         """Mark locks that an operator has force-released as lost, and acknowledge their `tokens` so renewals stop listing them.
@@ -521,7 +561,7 @@ class Session:
         # In this order, because a blocking caller accepts its grant before it finishes the request id.
         may_be_in_transit = is_pushed or bool(self.ids.unfinished)
         by_token = {each.token: each for each in self.active_holds()}
-        being_released = {each.token for each in list(self._holds) if each.state == "released"}
+        being_released = self._list_releases_in_transit()
         for token in tokens:
             if token in being_released:
                 continue
@@ -659,7 +699,7 @@ class Session:
         if forced is None:
             self._follow_cluster_end("pushed")
         elif forced:
-            self.handle_forced_releases(forced, is_pushed=True)
+            self.handle_forced_list(forced, -math.inf, is_pushed=True)
         else:
             self._keeper.renew_now()
 

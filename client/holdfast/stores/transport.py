@@ -168,6 +168,8 @@ class StoreTransport:
 
     can_go_back: Final = True
     """Whether the store can lose its latest changes while its sessions live on (`sessions/revivals.py`)."""
+    finds_missing_holds: Final = True
+    """Whether each renewal looks for the session's holds, and so notices any number of forced ones."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store

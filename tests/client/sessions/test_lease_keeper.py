@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
+import holdfast
+from holdfast import wire
 from holdfast.connection.transport import Response
 from holdfast.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_off
+from holdfast.table.rules import operator_rules
 
 
 async def test_renewal_backs_off_after_transient_refusal(clock: Any) -> None:
@@ -44,3 +50,38 @@ async def test_renewal_task_stops_after_the_only_lock_of_its_session_is_force_re
         await cluster.advance(3.5)
         assert grant.is_lost
         assert "holdfast: renew" not in {task.get_name() for task in asyncio.all_tasks()}
+
+
+@pytest.mark.parametrize(
+    ("forced", "released", "is_list_full"),
+    [(3, 0, False), (4, 0, True), (6, 0, True), (6, 4, True), (3, 2, False)],
+)
+async def test_every_forced_holder_is_told_although_the_list_is_limited(
+    holdfast_cluster: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    forced: int,
+    released: int,
+    is_list_full: bool,
+) -> None:
+    """The list has room for four tokens, and a release takes its token off it. Other locks stay held until their lease ends."""
+    for module in (wire, operator_rules):
+        monkeypatch.setattr(module, "REPORTED_FORCED_TOKENS_MAX", 4)
+    async with holdfast_cluster as cluster:
+        hf, operator = cluster.connect(ttl=9.0), cluster.connect()
+        bystander = await hf.lock("bystander").acquire()
+        for _ in range(1 if is_list_full else 2):  # forces of different renewals do not add up
+            locks = [hf.lock(f"shards/{number}") for number in range(forced)]
+            grants = [await each.acquire() for each in locks]
+            for grant in grants:
+                await operator.force_release(grant.key, reason="rebalance", operator="test")
+            for lock in locks[forced - released :]:
+                with contextlib.suppress(holdfast.LockLost):
+                    await lock.release()
+            await cluster.advance(3.5)
+            assert all(each.is_lost for each in grants)
+        assert bystander.is_lost == is_list_full
+        assert await operator.is_locked("bystander")
+        await cluster.advance(10.0)
+        assert await operator.is_locked("bystander") != is_list_full
+        async with hf.lock("shards/0") as grant:
+            assert not grant.is_lost

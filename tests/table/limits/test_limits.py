@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.table.formats.packing import pack
 from holdfast.table.invariants import check_invariants
-from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX, Limits, Quota
+from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.machine import Machine
 from holdfast.table.operations import (
     Acquire,
@@ -39,6 +39,7 @@ from holdfast.table.outcomes import (
     StoredCheckpoint,
     TableOutcome,
 )
+from holdfast.wire import REPORTED_FORCED_TOKENS_MAX
 
 SMALL = Limits(
     ttl_ms_min=10,

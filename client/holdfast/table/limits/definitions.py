@@ -50,9 +50,6 @@ REPORTED_HOLDERS_MAX: Final = 100
 REPORTED_CYCLE_EDGES_MAX: Final = 100
 """The maximum number of cycle edges listed in a deadlock refusal, which is stored."""
 
-REPORTED_FORCED_TOKENS_MAX: Final = 1_000
-"""The maximum number of force-released tokens that a session reports until its client releases them."""
-
 DEADLOCK_STEPS_MAX: Final = 10_000
 """The maximum number of steps in a deadlock search. Beyond it, the request is queued until it times out."""
 

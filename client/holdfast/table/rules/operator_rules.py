@@ -13,7 +13,6 @@ from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next
 from holdfast.table.containers.steps import Steps, run_first_steps
 from holdfast.table.entities import Closure, Hold, RedisKey, Session
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
-from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX
 from holdfast.table.once import done_records, doubts, generations
 from holdfast.table.once.attempts import check_result_capacity
 from holdfast.table.once.resolution import (
@@ -50,6 +49,7 @@ from holdfast.table.table import (
     reopen_key,
     visible_holds_on,
 )
+from holdfast.wire import REPORTED_FORCED_TOKENS_MAX
 
 
 def force_release(
