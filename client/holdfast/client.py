@@ -714,6 +714,8 @@ class AsyncClient(ClusterCalls):
         self._is_closed = True
         self._finalizer.detach()
         await self._cores.aclose()
+        if (store := self._settings.store) is not None and store.claim is not None:
+            store.claim.release()
 
     async def _acquire_lock(
         self,

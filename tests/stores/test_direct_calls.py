@@ -193,6 +193,7 @@ def test_signal_handler_can_lock_at_any_step(hf):
         assert not hf.list_locks().locks
 
 
+@on_redis  # on memory://, the child would be refused
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_forked_child_has_its_own_fast_path_and_leaves_that_of_its_parent_intact(
     hf, warm, loop_calls

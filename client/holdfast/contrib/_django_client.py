@@ -38,6 +38,7 @@ from holdfast.blocking.client import Client, connect_sync
 from holdfast.blocking.write_guard import GuardedPorts
 from holdfast.contrib._django_address import build_address, is_test_database
 from holdfast.contrib._django_guard import RealDatabaseGuard
+from holdfast.runtime.process_claims import ClaimScope
 from holdfast.settings import Settings
 
 if TYPE_CHECKING:
@@ -153,12 +154,17 @@ def connect_to_store(address: Any, options: dict[str, Any]) -> Client:
 
 
 def _create_guarded_client(address: Any, options: dict[str, Any]) -> Client:
-    checked = connect_sync(address, **options)._settings  # noqa: SLF001 - our own client, which has opened nothing
+    with _WORKERS.include_new_clients():
+        checked = connect_sync(address, **options)._settings  # noqa: SLF001 - our own client, which has opened nothing
     return Client(checked, functools.partial(GuardedPorts, guard=RealDatabaseGuard(address)))
 
 
 def _is_worker_of_test_run() -> bool:
     return "django.test.runner" in sys.modules and multiprocessing.parent_process() is not None
+
+
+_WORKERS: Final = ClaimScope(is_exempt=_is_worker_of_test_run)
+"""The processes that inherit the project's client. Each worker of a parallel test run is meant to have a store of its own."""
 
 
 def _find_test_database() -> str | None:

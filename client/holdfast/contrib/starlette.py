@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import holdfast
 from holdfast.contrib.leading import Leadership, lead, stop
 from holdfast.runtime.logs import log
+from holdfast.runtime.process_claims import ClaimScope
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping
@@ -60,6 +61,7 @@ def leader_lifespan(
         ValueError: The address or an option is invalid.
     """
     holdfast.connect(address, **options)  # a wrong argument raises at import, not at the start
+    workers = ClaimScope()  # of a server that forks after loading the application
 
     @asynccontextmanager
     async def leading_lifespan(app: Starlette) -> AsyncIterator[Mapping[str, Any]]:
@@ -67,7 +69,9 @@ def leader_lifespan(
         async with AsyncExitStack() as stack:
             inner = None if lifespan is None else await stack.enter_async_context(lifespan(app))
             connection = await stack.enter_async_context(AsyncExitStack())
-            client = await connection.enter_async_context(holdfast.connect(address, **options))
+            with workers.include_new_clients():
+                client = holdfast.connect(address, **options)
+            await connection.enter_async_context(client)
 
             async def campaign() -> None:
                 # The task takes over the client. Closing it at shutdown would release the lock of work that has not stopped yet.

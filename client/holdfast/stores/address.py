@@ -32,6 +32,7 @@ from holdfast.runtime.extras import (
     missing_driver_error,
 )
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
+from holdfast.runtime.process_claims import ProcessClaim
 from holdfast.stores import capabilities
 from holdfast.stores.sqlite_paths import (
     IN_MEMORY,
@@ -193,7 +194,7 @@ def _parse_memory_address(url: str, fence_floor: int) -> StoreAddress:
     refuse_connection_limit(url)
     shown = mask_passwords(url)
     if parse_memory_store_path(url) is None:
-        return StoreAddress(url, shown, capabilities.MEMORY, fence_floor)
+        return StoreAddress(url, shown, capabilities.MEMORY, fence_floor, claim=ProcessClaim(shown))
     _require_posix(url)
     return StoreAddress(url, shown, capabilities.MEMORY_WITH_FILE, fence_floor)
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
+    from holdfast.runtime.process_claims import ProcessClaim
     from holdfast.stores.capabilities import Capabilities
 
 PREPARE_OPTION: Final = "prepare"
@@ -51,7 +52,8 @@ class StoreAddress:
     if `url` leads to a pooler. `schema` is the PostgreSQL schema, if one was named. `engine` is the application's SQLAlchemy
     engine, if it gave one. `requires_disk` says that the application has required `durability=disk`. `max_connections` limits
     the client's connections to PostgreSQL or MySQL. `is_assumed_safe` is the value of `?assume_safe=`.
-    `creation_refusal` says why a missing SQLite file must not be created.
+    `creation_refusal` says why a missing SQLite file must not be created. `claim` lets only one process lock through a
+    client of a memory store.
     """
 
     url: str = field(repr=False)
@@ -65,6 +67,7 @@ class StoreAddress:
     max_connections: int | None = None
     is_assumed_safe: bool = False
     creation_refusal: str | None = None
+    claim: ProcessClaim | None = field(default=None, compare=False, repr=False)
 
 
 def parse_memory_store_path(url: str) -> Path | None:

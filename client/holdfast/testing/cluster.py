@@ -17,6 +17,7 @@ from holdfast.client import AsyncClient
 from holdfast.connection.gate import hand_overs
 from holdfast.options import build_hooks
 from holdfast.runtime.durations import Duration, to_seconds
+from holdfast.runtime.process_claims import ProcessClaim
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, settings_of
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
@@ -56,6 +57,7 @@ class Cluster:
         self._time = VirtualTime()
         self._clock = VirtualClock(self._time)
         self._node = MemoryNode(self._clock, wall_ms=self._wall_ms)
+        self._claim = ProcessClaim("holdfast.testing.Cluster")
         self._link_states: dict[AsyncClient | Client, LinkState] = {}
         self._losses: list[ScheduledLoss] = []
         self._numbers = itertools.count(1)
@@ -346,7 +348,9 @@ class Cluster:
             draw=lambda: 0.5,
             new_session_id=lambda: f"client-{number:04d}-session-{next(ids):04d}",
             # The table uses the cluster's clock, which is never paused.
-            transport=FaultInjectingTransport(MemoryTransport(self._node, self._clock), link),
+            transport=FaultInjectingTransport(
+                MemoryTransport(self._node, self._clock, self._claim), link
+            ),
         )
 
     def _wall_ms(self) -> int:

@@ -368,8 +368,7 @@ for address in ("memory://", "memory://" + sys.argv[1]):
     if pid == 0:
         try:
             if address == "memory://":  # a table of the child's own, and none of the parent's holds in it
-                assert asyncio.run(one(hf, "parent")) == 1
-                assert blocking.acquire_lock("parent")
+                assert asyncio.run(one(holdfast.connect(address), "parent")) == 1
             else:  # the file is the parent's: refused in words, and not at the fork
                 try:
                     asyncio.run(one(hf, "k"))
@@ -392,7 +391,7 @@ for address in ("memory://", "memory://" + sys.argv[1]):
 
 
 def test_forked_child_does_not_share_the_parents_in_memory_locks(tmp_path: Path) -> None:
-    """After a fork, a child that uses `memory://` must start with no locks, whatever its parent holds.
+    """After a fork, a child's own client of `memory://` must start with no locks, whatever its parent holds.
 
     If the parent's in-memory store is backed by a file, the child must get an error instead of sharing that file.
     """

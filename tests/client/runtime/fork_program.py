@@ -18,10 +18,11 @@ import holdfast
 from holdfast.fencing import MemoryGuard
 from holdfast.runtime import forks
 from holdfast.runtime.threads import CALLBACK_EXECUTOR
+from holdfast.stores.memory import transport
 from kit.forking import FORKS, WITHIN_SECONDS, fork_in_c, join_child, start_child
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 TTL_SECONDS = 300.0
 
@@ -43,6 +44,18 @@ def drop(clients: list[Any]) -> None:
     gc.collect()
 
 
+@contextlib.contextmanager
+def refused_on_memory(address: str) -> Iterator[None]:
+    """Assert that the block raises `Unsuitable` on `memory://`, where the parent has locked first, and on no other store."""
+    transport.CLAIM_PAUSES = ()  # type: ignore[misc, assignment]  # the parent is not about to end
+    is_refused = False
+    try:
+        yield
+    except holdfast.Unsuitable:
+        is_refused = True
+    assert is_refused == address.startswith("memory")
+
+
 def blocking_client(address: str) -> None:
     """Fork children that use, close or drop a blocking client while the parent holds a lock."""
     clients = [holdfast.connect_sync(address, ttl=TTL_SECONDS)]
@@ -52,10 +65,11 @@ def blocking_client(address: str) -> None:
             pass
 
     def use() -> None:
-        with clients[0].lock("blocking/child") as grant:
+        with refused_on_memory(address), clients[0].lock("blocking/child") as grant:
             assert grant.remaining() > 0
         assert clients[0].grant_of("blocking/parent") is None
-        assert clients[0].acquire_lock("blocking/parent") == address.startswith("memory")
+        with refused_on_memory(address):
+            assert not clients[0].acquire_lock("blocking/parent")
         clients[0].close()
 
     before = list_connections()
@@ -87,9 +101,10 @@ def async_client(address: str, *, stream: bool = True) -> None:
         return await clients[0].acquire_lock(key, wait)
 
     async def lock_first() -> None:
-        async with clients[0].lock("async/child") as grant:
-            assert grant.remaining() > 0
-        assert await try_acquire("async/parent") == address.startswith("memory")
+        with refused_on_memory(address):
+            async with clients[0].lock("async/child") as grant:
+                assert grant.remaining() > 0
+            assert not await try_acquire("async/parent")
         await clients[0].aclose()
 
     async def read_first() -> None:
@@ -97,8 +112,9 @@ def async_client(address: str, *, stream: bool = True) -> None:
         await clients[0].aclose()
 
     async def acquire_first() -> None:
-        assert await try_acquire("async/child")
-        assert await clients[0].release_lock("async/child")
+        with refused_on_memory(address):
+            assert await try_acquire("async/child")
+            assert await clients[0].release_lock("async/child")
         await clients[0].aclose()
 
     async def close_first() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
 import threading
@@ -153,27 +152,6 @@ async def test_each_memory_address_has_separate_lock_table() -> None:
         assert await one.acquire_lock("k")
         assert await other.acquire_lock("k")
         assert not await same.acquire_lock("k")
-
-
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_a_forked_child_starts_with_an_empty_table() -> None:
-    with holdfast.connect_sync("memory://forked") as client:
-        assert client.acquire_lock("k")
-        read, write = os.pipe()
-        child = os.fork()
-        if child == 0:
-            try:
-                got = client.grant_of("k") is None and client.acquire_lock("k")
-                os.write(write, b"yes" if got else b"no")
-            finally:
-                os._exit(0)
-        os.close(write)
-        assert os.read(read, 10) == b"yes"
-        os.close(read)
-        os.waitpid(child, 0)
-        grant = client.grant_of("k")
-        assert grant is not None
-        assert grant.remaining() > 0.0
 
 
 def test_waiter_on_another_event_loop_gets_the_lock_after_release() -> None:

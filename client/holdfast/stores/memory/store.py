@@ -4,7 +4,7 @@
   It is the cluster's lock table, and supports all lock calls.
 * `memory:///path` keeps tokens increasing across restarts. A second process is refused, because it would grant the same
   keys independently.
-* A forked child starts with empty tables.
+* A forked child starts with empty tables. Of the processes that share a client, only one may lock (`runtime/process_claims.py`).
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def open_memory_transport(address: StoreAddress, clock: Clock) -> MemoryTranspor
     """Return a transport to the lock table at a `memory://` address; raise `ValueError` if its file is unusable."""
     node = get_memory_node(address.url)
     node.raise_token_floor(address.fence_floor)
-    return DirectMemoryTransport(node, clock)
+    return DirectMemoryTransport(node, clock, address.claim)
 
 
 def get_memory_node(url: str) -> MemoryNode:

@@ -15,7 +15,7 @@ import msgspec
 from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.transport import NoResponse, Response
-from holdfast.errors import ClientClosed, NoLongerKept
+from holdfast.errors import ClientClosed, NoLongerKept, Unsuitable
 from holdfast.protocol import bodies, operations, record_calls, views
 from holdfast.protocol.calls import (
     CALLS_BY_TYPE,
@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
     from holdfast.runtime.clock import Clock
+    from holdfast.runtime.process_claims import ProcessClaim
     from holdfast.table.event_log import EventRecord as LogRecord
     from holdfast.table.machine import Machine
     from holdfast.table.outcomes import LockView
@@ -75,12 +76,17 @@ if TYPE_CHECKING:
 
 RECORDS_PER_STEP_MAX: Final = 256
 """The maximum number of events read while the table is locked; about two milliseconds of work."""
+CLAIM_PAUSES: Final = (0.01, 0.02, 0.04, 0.08, 0.15, 0.3, 0.4)
+"""The seconds between the tries to take a claim from a process that may be ending, such as the parent of a daemon."""
 
 
 class MemoryTransport:
-    """One client's transport to an in-process lock table."""
+    """One client's transport to an in-process lock table. It opens a session only if this process can take `claim`."""
 
-    def __init__(self, node: MemoryNode, clock: Clock) -> None:
+    def __init__(self, node: MemoryNode, clock: Clock, claim: ProcessClaim | None = None) -> None:
+        self._claim = claim
+        self._claim_pauses = iter(CLAIM_PAUSES)
+        """Each pause is made only once, so that later calls are refused at once."""
         self._node = node
         self._clock = clock
         self._expiry_timer = ExpiryTimer(node)
@@ -90,6 +96,8 @@ class MemoryTransport:
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Execute one request on the lock table and return its response."""
         self._check_open()
+        if type(request) is bodies.OpenSessionBody and self._claim is not None:
+            await self._take_claim(self._claim)
         sent_at = self._clock.now()
         await asyncio.sleep(0)  # without I/O, a caller in a loop would starve other tasks
         try:
@@ -138,6 +146,15 @@ class MemoryTransport:
     def _check_open(self) -> None:
         if self._is_closed:
             raise ClientClosed("the client was closed")
+
+    async def _take_claim(self, claim: ProcessClaim) -> None:
+        while not claim.try_take():
+            if (pause := next(self._claim_pauses, None)) is None:
+                raise Unsuitable(
+                    f"{claim.name} serves one process, and another process that shares this client through a fork has locked "
+                    "through it; for several processes use sqlite:////path/locks.db or a cluster"
+                )
+            await asyncio.sleep(pause)
 
     # -- request execution
 
