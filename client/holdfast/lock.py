@@ -325,11 +325,17 @@ class Lock[G: Grant](SharableLock):
         entry.hold = await core.acquirer.acquire(
             self._keys, options, task, entry, entry.cancel_task, None, entry.outer_read
         )
-        self._entries[entry] = None
-        entry.cancelling_before = task.cancelling()
-        if self._refused is not None:
-            self._forget_refusal(task)
-        return entry.hold.find_grant(entry)  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
+        try:
+            self._entries[entry] = None
+            entry.cancelling_before = task.cancelling()
+            if self._refused is not None:
+                self._forget_refusal(task)
+            return entry.hold.find_grant(entry)  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
+        except BaseException:  # from a signal handler
+            self._entries.pop(entry, None)
+            entry.hold.give_back(entry)
+            entry.hold.session.clean_up(entry.hold)
+            raise
 
     async def __aexit__(
         self,
@@ -338,15 +344,24 @@ class Lock[G: Grant](SharableLock):
         tb: object,
         entry: LockEntry | None = None,
     ) -> None:
-        if (entry := entry or self._find_entry(asyncio.current_task)) is None:
-            raise RuntimeError("the lock was not entered")
-        del self._entries[entry]
-        hold = entry.hold
-        loss = hold.find_loss()
-        is_ours_alone = entry.has_cancelled and entry.task.uncancel() <= entry.cancelling_before
-        must_release = hold.leave(entry, exc) and hold.session.prepare_release(hold)
-        if must_release and not await hold.session.send_release(hold):
-            loss = loss or hold.find_loss_at_release()
+        try:
+            if (entry := entry or self._find_entry(asyncio.current_task)) is None:
+                raise RuntimeError("the lock was not entered")
+            del self._entries[entry]
+            hold = entry.hold
+            loss = hold.find_loss()
+            is_ours_alone = entry.has_cancelled and entry.task.uncancel() <= entry.cancelling_before
+            must_release = hold.leave(entry, exc) and hold.session.prepare_release(hold)
+            if must_release and not await hold.session.send_release(hold):
+                loss = loss or hold.find_loss_at_release()
+        except GeneratorExit, asyncio.CancelledError:
+            raise  # only in `send_release`, which has handled it
+        except BaseException:  # from a signal handler
+            if (entry := entry or self._find_entry(asyncio.current_task)) is not None:
+                self._entries.pop(entry, None)
+                if entry.hold.leave(entry, exc):
+                    entry.hold.session.clean_up(entry.hold)
+            raise
         if loss is None:
             return
         if is_ours_alone and isinstance(exc, asyncio.CancelledError):

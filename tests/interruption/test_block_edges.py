@@ -191,3 +191,31 @@ def test_block_leaves_no_cycle_that_keeps_its_lock_object(hf: holdfast.Client, k
     assert callable(lock.__exit__)
     del lock
     assert kept() is None
+
+
+@pytest.mark.parametrize(
+    "place", ["leave", "find_grant", "find_loss", "unregister", "send_release"]
+)
+async def test_interrupt_inside_the_entry_or_exit_of_an_async_block_frees_the_key(
+    key: str, place: str
+) -> None:
+    def on_event(frame: FrameType, event: str, _: object) -> None:
+        if event == "call" and frame.f_code.co_name == place:
+            raise TimeLimitError
+
+    async def run(lock: Any) -> None:
+        sys.setprofile(on_event)
+        try:
+            async with lock:
+                pass
+        finally:
+            sys.setprofile(None)
+
+    async with holdfast.connect(ADDRESS, ttl=600) as client:
+        lock = client.lock(key, wait=50)
+        async with lock:
+            pass
+        with pytest.raises(TimeLimitError):
+            await run(client.lock(key))
+        async with lock as grant:
+            assert not grant.is_lost

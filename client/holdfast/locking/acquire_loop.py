@@ -144,7 +144,12 @@ class AcquireLoop:
             if isinstance(error, asyncio.CancelledError) and self._last_hold is not None:
                 await self._last_hold.session.wait_for_cleanup(self._last_hold)
             raise
-        self._leave_admission(is_granted=True)
+        try:
+            self._leave_admission(is_granted=True)
+        except BaseException:  # from a signal handler
+            outcome.give_back(self._call.user)
+            outcome.session.clean_up(outcome)
+            raise
         return outcome
 
     # -- 1. admission
