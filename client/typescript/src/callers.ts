@@ -1,4 +1,8 @@
-// Tells which calls of `acquireLock` the running code has made. ownership.ts decides what follows from that.
+// The guard of calls by key: a caller that was refused, or whose lock was released, gets nothing of another caller's lock.
+//
+//     try { if (await hf.acquireLock("k")) await work(); } finally { await hf.releaseLock("k"); }
+//
+// The guard never chooses between locks, because a key has only one (ownership.ts). It trusts code that it does not know.
 //
 // JavaScript has no identity for a task. The *caller* of an `acquireLock` is therefore the code that continues from the very
 // promise that it has returned, through any later `await` or `then`:
@@ -17,9 +21,8 @@
 
 import { promiseHooks } from "node:v8";
 import { warn } from "./errors.js";
-import type { Lock } from "./grant.js";
 
-/** The calls that one caller remembers. Those with an unreleased lock are forgotten last. */
+/** The calls that one caller remembers. It forgets the oldest. */
 const CALLS_MAX = 64;
 const NO_CALLS: readonly AwaitedCall[] = [];
 
@@ -28,15 +31,14 @@ export interface Call {
   /** Identifies the client. */
   readonly owner: object;
   readonly key: string;
-  /** Its lock, from the grant until the release, even if it is lost meanwhile. */
-  lock: Lock | undefined;
-  /** Whether its caller, or a function that the caller has started, has asked for the key again and got it. */
-  hasLaterGrant: boolean;
-  /** Whether a release of its lock was counted. The lock may then stay unreleased, but gives no claim to a further release. */
-  isReleaseCounted: boolean;
+  readonly id: number;
+  /** The ids of the calls for the same key from which the code that has made this one continues. */
+  readonly earlierIds: readonly number[];
+  /** The job that has last awaited it. */
+  job: number | undefined;
 }
 
-export interface AwaitedCall {
+interface AwaitedCall {
   readonly call: Call;
   /** Identifies the job that has awaited the call. */
   readonly job: number;
@@ -52,22 +54,47 @@ const jobOfContinuation = new WeakMap<Promise<unknown>, number>();
 let currentCalls = NO_CALLS;
 let currentJob = 0;
 let jobCount = 0;
+let callCount = 0;
 /** The last promise that the running code has created, if that code has calls. */
 let lastPromise: Promise<unknown> | undefined;
 let isFollowing = false;
 
-/** Return the calls of which the running code is the caller, oldest first. */
-export function listCurrentCalls(): readonly AwaitedCall[] {
-  return currentCalls;
+/** Start a call of `acquireLock` with `run`, and return its promise. The code that continues from that is its caller. */
+export function followCall<T>(
+  owner: object,
+  key: string,
+  run: (call: Call) => Promise<T>,
+): Promise<T> {
+  followPromises();
+  const earlierIds = listCalls(owner, key).map(({ call }) => call.id);
+  const call: Call = { owner, key, id: ++callCount, earlierIds, job: undefined };
+  const promise = run(call);
+  callOfPromise.set(promise, call);
+  return promise;
 }
 
-/** Make the code that continues from `promise` the caller of `call`. */
-export function attachCall(promise: Promise<unknown>, call: Call): void {
-  callOfPromise.set(promise, call);
+/** Return whether the running code may read and release the lock that the call `granted` has got. */
+export function mayActFor(granted: Call): boolean {
+  const calls = listCalls(granted.owner, granted.key);
+  const latest = calls.at(-1);
+  // Code without a call of its own, such as a timer, may have been handed the key.
+  if (!latest) return true;
+  // A holder that asks again is refused, but keeps its lock. A job that it starts, and that asks for itself, has no part in it.
+  const isHolder =
+    granted.job === latest.job ||
+    calls.some(({ call, job }) => call === granted && job === latest.job);
+  // As in `if (!(await hf.acquireLock("k"))) await retryUntilAcquired("k")`.
+  const mayHaveUsedHelper = granted.earlierIds.includes(latest.call.id);
+  return isHolder || mayHaveUsedHelper;
+}
+
+/** Return the calls for a key from which the running code continues, oldest first. */
+function listCalls(owner: object, key: string): AwaitedCall[] {
+  return currentCalls.filter(({ call }) => call.owner === owner && call.key === key);
 }
 
 /** Begin to follow promises. That slows each promise of the process a little, so it waits for the first `acquireLock`. */
-export function followPromises(): void {
+function followPromises(): void {
   if (isFollowing) return;
   isFollowing = true;
   try {
@@ -95,7 +122,9 @@ function resumeCaller(promise: Promise<unknown>): void {
   if (!calls) return;
   currentJob = jobOfContinuation.get(promise) ?? ++jobCount;
   const call = callOfPromise.get(promise);
-  if (call) currentCalls = [...makeRoom(calls), { call, job: currentJob }];
+  if (!call) return;
+  call.job = currentJob;
+  currentCalls = [...calls.slice(1 - CALLS_MAX), { call, job: currentJob }];
 }
 
 /** Pass the job of the code that has just run on to its last promise. */
@@ -103,12 +132,4 @@ function suspendCaller(): void {
   if (lastPromise) jobOfContinuation.set(lastPromise, currentJob);
   lastPromise = undefined;
   currentCalls = NO_CALLS;
-}
-
-/** Return `calls` with room for one more. A full list loses its oldest call without a lock, or else its oldest. */
-function makeRoom(calls: readonly AwaitedCall[]): readonly AwaitedCall[] {
-  if (calls.length < CALLS_MAX) return calls;
-  const oldestWithoutLock = calls.findIndex((each) => !each.call.lock);
-  if (oldestWithoutLock === -1) return calls.slice(1);
-  return calls.toSpliced(oldestWithoutLock, 1);
 }

@@ -1,9 +1,11 @@
 // The client: its options and its public calls. The path of an acquire continues in connection/acquirer.ts.
 
 import { hostname } from "node:os";
-import { inspect, types } from "node:util";
+import { getCallSites, inspect, types } from "node:util";
+import { followCall } from "./callers.js";
 import { TemplateOwners } from "./collisions.js";
 import { Acquirer } from "./connection/acquirer.js";
+import type { AcquireCall } from "./connection/call.js";
 import { TIMER_MS_MAX } from "./connection/clock.js";
 import {
   followEnvironmentTls,
@@ -12,12 +14,14 @@ import {
   keepLastValue,
   type TlsOptions,
 } from "./connection/credentials.js";
+import type { Hold } from "./connection/hold.js";
 import { type KnownCluster, recallCluster } from "./connection/known.js";
 import { createLastingController } from "./connection/signals.js";
 import { Transport } from "./connection/transport.js";
 import { checkPlaceOfEndpoints, parseEndpoints } from "./endpoints.js";
 import { ClientClosed, NotAcquired } from "./errors.js";
 import { type Attempt, type Grant, Lock } from "./grant.js";
+import { checkKey } from "./keys.js";
 import {
   type Arguments,
   type CallOptions,
@@ -29,7 +33,7 @@ import {
   type OnceOptions,
 } from "./once.js";
 import { checkNames, checkRange, toList } from "./options.js";
-import { KeyedLocks, type ReleaseListener } from "./ownership.js";
+import { KeyedLocks } from "./ownership.js";
 import type { Outcome } from "./payments/outcomes.js";
 import {
   PaymentDefinition,
@@ -46,7 +50,7 @@ import {
 import { Scheduler } from "./reconcile/scheduler.js";
 import type { TemplateOf } from "./template.js";
 import { refuseGeneratorFunctions } from "./unfinished.js";
-import { copyPlainData, isPlainObject } from "./values.js";
+import { copyPlainData, describeType, isPlainObject } from "./values.js";
 import { DAY_MS } from "./wire.js";
 
 export interface ClientOptions {
@@ -90,7 +94,7 @@ export class Client {
   readonly #core: Core;
   readonly #closed = createLastingController();
   readonly #running = new Set<Promise<unknown>>();
-  readonly #keyed = new KeyedLocks();
+  readonly #keyed: KeyedLocks;
   readonly #definitions = new WeakMap<object, Definition>();
   readonly #templateOwners = new TemplateOwners();
   #unreleasedCount = 0;
@@ -118,6 +122,12 @@ export class Client {
     };
     this.#acquirer = new Acquirer(this.#transport, settings, this.#closed.signal);
     this.#core = { transport: this.#transport, acquire: (call) => this.#acquirer.acquire(call) };
+    this.#keyed = new KeyedLocks({
+      ttlMs,
+      closed: this.#closed.signal,
+      acquire: (call) => this.#tryAcquire(call),
+      createLock: (hold, onRelease) => this.#createLock(hold, onRelease),
+    });
   }
 
   /**
@@ -136,7 +146,7 @@ export class Client {
       if (typeof work !== "function")
         throw new TypeError("withLock takes keys, a function and then options");
       refuseGeneratorFunctions("withLock", { "the work": work });
-      const lock = await this.#acquireLock(keys, options);
+      const lock = this.#createLock(await this.#acquirer.acquire(checkLockCall(keys, options)));
       let result: Awaited<T>;
       try {
         result = await this.#transport.admission.runAsHolder(() => work(lock));
@@ -160,32 +170,37 @@ export class Client {
    * Write `await using lock = await hf.tryLock(key)`, or call `lock.release()` in a `finally`.
    */
   tryLock(keys: string | readonly string[], options: LockOptions = {}): Promise<Lock | null> {
-    return this.#tryLock(keys, options);
+    return this.#track(async () => {
+      const hold = await this.#tryAcquire(checkLockCall(keys, options));
+      return hold && this.#createLock(hold);
+    });
   }
 
   /**
    * Acquire a lock and return true, or return false if it is not free. It is renewed until `releaseLock`. Prefer `tryLock`.
    *
+   * Until `releaseLock`, no further `acquireLock` of this client gets the key, even if the lock is lost.
+   *
    * False does not mean that the work is done: the holder may have another message, so deliver this one again.
    */
   acquireLock(key: string, options: LockOptions = {}): Promise<boolean> {
-    return this.#keyed.acquire(key, (onRelease) => this.#tryLock([key], options, onRelease));
+    const [, site] = getCallSites(2);
+    return followCall(this.#keyed, key, (call) =>
+      this.#track(async () => this.#keyed.take(call, checkLockCall([key], options), site)),
+    );
   }
 
   /**
-   * Return the grant of the caller's `acquireLock` for a key, with its fence and signal. It is never a later holder's.
+   * Return the grant of this client's unreleased `acquireLock` of a key, with its fence and signal, even if it is lost.
    *
-   * @returns Undefined if the caller has no lock, or could be either the holder of a lost lock or that holder's successor.
+   * @returns Undefined if there is none, or if the caller was refused the key or has released it.
    */
   grantOf(key: string): Grant | undefined {
-    return this.#keyed.findGrant(key);
+    return this.#keyed.find(key);
   }
 
   /**
-   * Release a lock of `acquireLock`. Call this once for each acquire that returned true, even after a loss.
-   *
-   * If a call by key could come from the holder of a lost lock or from its successor, the key stays held until both have
-   * released. Pass the grant to avoid that.
+   * Release a lock of `acquireLock`. Call this once for each acquire that returned true, in a `finally`, even after a loss.
    *
    * @returns False if the caller does not hold the lock, which also warns, if the lock was lost, or if the release is
    *   still being retried in the background.
@@ -193,7 +208,13 @@ export class Client {
   async releaseLock(lock: string | Grant, options: { failed?: boolean } = {}): Promise<boolean> {
     checkNames("releaseLock", options, "failed");
     if (lock instanceof Lock) return lock.release(options);
-    return this.#keyed.release(lock as string, options);
+    // What `grantOf` gives a refused caller is undefined, and may reach this call in a `finally`.
+    if (lock === undefined || lock === null) return false;
+    if (typeof lock !== "string")
+      throw new TypeError(
+        `releaseLock takes one key or the grant of a lock, not ${describeType(lock)}`,
+      );
+    return this.#keyed.release(lock, options);
   }
 
   /**
@@ -387,47 +408,41 @@ export class Client {
     return definition;
   }
 
-  #tryLock(
-    keys: string | readonly string[],
-    options: LockOptions,
-    onRelease?: ReleaseListener,
-  ): Promise<Lock | null> {
-    return this.#track(async () => {
-      try {
-        return await this.#acquireLock(keys, options, onRelease);
-      } catch (error) {
-        if (error instanceof NotAcquired) return null;
-        throw error;
-      }
-    });
+  async #tryAcquire(call: AcquireCall): Promise<Hold | null> {
+    try {
+      return await this.#acquirer.acquire(call);
+    } catch (error) {
+      if (error instanceof NotAcquired) return null;
+      throw error;
+    }
   }
 
-  async #acquireLock(
-    given: string | readonly string[],
-    options: LockOptions,
-    onRelease?: ReleaseListener,
-  ): Promise<Lock> {
-    checkNames("a lock", options, "waitMs, signal");
-    const keys = toList(given);
-    if (keys.length === 0 || keys.some((each) => typeof each !== "string")) {
-      throw new TypeError(`a lock takes one or more strings as keys, not ${inspect(keys)}`);
-    }
-    const waitMs = checkRange("waitMs", options.waitMs ?? 0, 0);
-    const hold = await this.#acquirer.acquire({
-      keys: [...new Set(keys)],
-      waitMs,
-      signal: options.signal,
-    });
+  /** Return the lock of `hold`, for whose release `close` waits. */
+  #createLock(hold: Hold, onRelease?: () => void): Lock {
     this.#unreleasedCount++;
     return new Lock(hold, (releasing) => {
       this.#unreleasedCount--;
-      const releasingOthers = onRelease?.();
+      onRelease?.();
       const forget = () => this.#running.delete(releasing);
       this.#running.add(releasing);
       releasing.then(forget, forget);
-      return releasingOthers ? releasingOthers.then(() => releasing) : releasing;
     });
   }
+}
+
+function checkLockCall(given: string | readonly string[], options: LockOptions): AcquireCall {
+  checkNames("a lock", options, "waitMs, signal");
+  const keys = toList(given);
+  if (keys.length === 0) throw new TypeError("a lock takes one or more strings as keys, not []");
+  for (const key of keys) {
+    if (typeof key !== "string")
+      throw new TypeError(
+        `a lock takes strings as keys, not ${describeType(key)}; only tryLock and withLock take a list of them`,
+      );
+    checkKey(key);
+  }
+  const waitMs = checkRange("waitMs", options.waitMs ?? 0, 0);
+  return { keys: [...new Set(keys)], waitMs, signal: options.signal };
 }
 
 function chooseTlsReader(tls: ClientOptions["tls"]): () => TlsOptions {

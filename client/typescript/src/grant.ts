@@ -59,12 +59,12 @@ const droppedLocks = new FinalizationRegistry((hold: Hold) => {
 /** A grant that its caller releases, with `release` or by `await using`. It is renewed until then. */
 export class Lock extends Grant {
   readonly #hold: Hold;
-  /** Is given the hold's release, and returns the promise for which the releasing caller waits. */
-  readonly #onRelease: (releasing: Promise<boolean>) => Promise<boolean>;
+  /** Is given the hold's release as soon as that has begun. */
+  readonly #onRelease: (releasing: Promise<boolean>) => void;
   #isReleased = false;
 
   /** @internal */
-  constructor(hold: Hold, onRelease: (releasing: Promise<boolean>) => Promise<boolean>) {
+  constructor(hold: Hold, onRelease: (releasing: Promise<boolean>) => void) {
     super(hold);
     this.#hold = hold;
     this.#onRelease = onRelease;
@@ -98,7 +98,9 @@ export class Lock extends Grant {
     if (this.#isReleased) return false;
     this.#isReleased = true;
     droppedLocks.unregister(this);
-    return this.#onRelease(this.#hold.release(outcome));
+    const releasing = this.#hold.release(outcome);
+    this.#onRelease(releasing);
+    return releasing;
   }
 }
 

@@ -34,11 +34,18 @@ import {
 } from "./errors.js";
 import { ListedErrors } from "./final.js";
 import { Attempt } from "./grant.js";
+import { checkKey } from "./keys.js";
 import { checkNames, checkRange, toList } from "./options.js";
 import { hasPath, type PathOf, readPath, Template, type TemplateOf } from "./template.js";
 import type { ErrorClass } from "./undecided.js";
 import { describeUnfinishedWork, refuseGeneratorFunctions } from "./unfinished.js";
-import { describeType, isEmpty, isPlainObject, listProperties } from "./values.js";
+import {
+  describeType,
+  formatPlainDecimal,
+  isEmpty,
+  isPlainObject,
+  listProperties,
+} from "./values.js";
 import { type OnceAttempt, type ReleaseOutcome, RETAIN_MS_MAX, TEXT_BYTES_MAX } from "./wire.js";
 
 /** Return this from `recover` if the earlier attempt had no effect, so that the handler runs again. */
@@ -232,8 +239,13 @@ export class Definition {
     return { ...this.options.defaults, ...Object.fromEntries(listProperties(args)) };
   }
 
+  /** Return the work's own key, and then its `lock` keys, each also in the form that all equal arguments share. */
   renderKeys(args: Arguments): string[] {
-    return [...new Set([this.key, ...this.#locks].map((each) => each.render(args)))];
+    const locks = this.#locks.flatMap((each) => [
+      each.render(args),
+      each.render(args, formatPlainDecimal),
+    ]);
+    return [...new Set([this.key.render(args), ...locks])];
   }
 
   digest(args: Arguments): string {
@@ -349,6 +361,8 @@ export class OnceCall {
     definition.checkPayload(snapshot ?? given);
     const args = definition.addDefaults(given);
     const compared = snapshot ? definition.addDefaults(snapshot) : args;
+    // Not in the constructor, because `reconcile` must still finish the keys that earlier releases have accepted.
+    for (const key of definition.renderKeys(compared)) checkKey(key);
     const digest = definition.digest(compared);
     const request = {
       digest,

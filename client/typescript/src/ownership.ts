@@ -1,197 +1,161 @@
-// Decides which lock `releaseLock(key)` and `grantOf(key)` mean.
+// The locks of `acquireLock`, which `releaseLock` and `grantOf` name only by their key.
 //
-// `withLock` and `tryLock` give their caller an object that releases only its own lock. `acquireLock` gives only true or
-// false, and all requests of a process share one client. So the client judges by the *own calls* of the running code: its
-// earlier calls of `acquireLock` for this key on this client, as far as callers.ts can follow them. The first case that fits
-// decides:
+// The rule: a client has at most one unreleased `acquireLock` of a key, lost or not. So a call by key has one possible subject.
 //
-//     case                      releaseLock(key)                    grantOf(key)
-//     hasUnreleasedLock         releases its own newest lock (*)    that lock
-//     isUnknownCaller           is counted (unreleased.ts)          the key's lock, or undefined if there are several
-//     mayHaveAcquiredInHelper   as for an unknown caller            as for an unknown caller
-//     otherwise                 releases nothing, and warns         undefined
+//     time 0   A is granted the key. Its lock is lost, which the client may not know yet.
+//     time 1   B asks, and the cluster grants the key. A's claim still stands, so the grant goes back unused.
+//     time 2   B waits in the client, or is refused. Other clients get the key as usual.
+//     time 3   A releases, which ends only its own lost lock. B asks again.
 //
-// (*) Or is counted, once, if that lock is lost and a helper may have got the key again (`hasLaterGrant`).
-//
-// If the key has only one lock, a counted release ends that lock at once. No lock is re-entrant: a holder's second acquire
-// goes to the cluster like anyone's, and finds the key held.
-//
-// Invariants:
-// * A call that could come from a stale holder or from its successor frees no live lock, and gets no live fence.
-// * A caller that is known to be refused, or to have released, gets nobody else's lock. An unknown caller may. The holder's
-//   own release then warns.
+// While the earlier lock counts as held, B waits at the cluster, where it keeps its place in the queue.
 
-import { attachCall, type Call, followPromises, listCurrentCalls } from "./callers.js";
-import { warn } from "./errors.js";
+import type { CallSiteObject } from "node:util";
+import { type Call, mayActFor } from "./callers.js";
+import type { AcquireCall } from "./connection/call.js";
+import { now } from "./connection/clock.js";
+import type { Hold } from "./connection/hold.js";
+import { onAbort, type Signals, throwIfAborted } from "./connection/signals.js";
+import { emitWarning, warn } from "./errors.js";
 import type { Lock } from "./grant.js";
-import { type ReleaseOptions, UnreleasedLocks } from "./unreleased.js";
+import { quoteKeys } from "./keys.js";
 
 /** The lost and unreleased locks that a client keeps. Nothing shows that a worker has ended, and one may never release its lock. */
 const LOST_LOCKS_MAX = 10_000;
 
-/** Is called when a lock is released. It returns the release of any other lock that has ended through this. */
-export type ReleaseListener = () => Promise<unknown> | undefined;
-type TakeLock = (onRelease: ReleaseListener) => Promise<Lock | null>;
-
-/**
- * Return whether an own call has got a lock that is not yet released. Even after a loss, the caller means that lock:
- *
- *     await hf.acquireLock("k");
- *     await work();                // the lock is lost, and another request of this process gets the key
- *     await hf.releaseLock("k");   // must not free the successor's lock
- */
-function hasUnreleasedLock(call: Call): call is Call & { lock: Lock } {
-  return call.lock !== undefined;
+/** What the locks need from their client. */
+interface Source {
+  readonly ttlMs: number;
+  /** Aborts when the client is closed. */
+  readonly closed: AbortSignal;
+  /** Return a hold, or null if the key is not free within the wait. */
+  acquire(request: AcquireCall): Promise<Hold | null>;
+  createLock(hold: Hold, onRelease: () => void): Lock;
 }
 
-/**
- * Return whether the running code has no own call. It is trusted, or this lock could never be released:
- *
- *     await hf.acquireLock("k");
- *     setTimeout(() => hf.releaseLock("k"), 1_000);
- */
-function isUnknownCaller(ownCalls: Call[]): boolean {
-  return ownCalls.length === 0;
+/** An unreleased `acquireLock`. */
+interface Claim {
+  readonly call: Call;
+  /** Where the program has called it. */
+  readonly site: CallSiteObject | undefined;
+  readonly hold: Hold;
+  readonly lock: Lock;
+  /** Wakes the calls that wait in the client for the release. */
+  readonly waiters: Set<() => void>;
+  reportedAt: number;
 }
 
-/**
- * Return whether the caller has got the key after its latest own call, in a way whose result cannot be followed:
- *
- *     if (!(await hf.acquireLock("k"))) await retryUntilAcquired("k");
- *     await hf.releaseLock("k");   // its own call was refused, but the helper has got the lock for it
- */
-function mayHaveAcquiredInHelper(ownCalls: Call[]): boolean {
-  const latest = ownCalls.at(-1);
-  return latest !== undefined && latest.hasLaterGrant;
-}
-
-/** Return whether a caller without an unreleased lock of its own may still be the holder of one of the key's locks. */
-function mayBeHolder(ownCalls: Call[]): boolean {
-  // Otherwise the caller was refused, has failed or has released. This `finally` must not free the lock of the request that has won:
-  //
-  //     try { if (await hf.acquireLock("k")) await work(); } finally { await hf.releaseLock("k"); }
-  return isUnknownCaller(ownCalls) || mayHaveAcquiredInHelper(ownCalls);
-}
-
-/** The locks of one client's `acquireLock`. */
+/** @internal The claims of one client. */
 export class KeyedLocks {
-  /** A lost lock stays until it is released. No key has an empty entry. */
-  readonly #locksByKey = new Map<string, UnreleasedLocks>();
-  /** The same locks with their keys, oldest first. */
-  readonly #keyOfLock = new Map<Lock, string>();
-  #grantCount = 0;
+  readonly #claims = new Map<string, Claim>();
+  /** The claims whose locks are lost, in the order of the losses. */
+  readonly #lost = new Set<Claim>();
 
-  constructor(private readonly lostLocksMax = LOST_LOCKS_MAX) {}
+  constructor(private readonly source: Source) {}
 
-  /** Run `take`, and return whether it has got a lock. `take` must call `onRelease` when that lock is released. */
-  acquire(key: string, take: TakeLock): Promise<boolean> {
-    followPromises();
-    const call: Call = {
-      owner: this,
-      key,
-      lock: undefined,
-      hasLaterGrant: false,
-      isReleaseCounted: false,
-    };
-    const earlierCalls = this.#listCalls(key).map((each) => each.call);
-    const acquired = this.#take(call, earlierCalls, take);
-    attachCall(acquired, call);
-    return acquired;
-  }
-
-  /** Return the caller's lock of `key`. If one was lost and another granted, an unknown caller gets neither. */
-  findGrant(key: string): Lock | undefined {
-    const ownCalls = this.#listOwnCalls(key);
-    const holding = ownCalls.findLast(hasUnreleasedLock);
-    if (holding) return holding.lock;
-    const locks = this.#locksByKey.get(key);
-    return locks?.count === 1 && mayBeHolder(ownCalls) ? locks.newest : undefined;
-  }
-
-  /** Release the caller's lock of `key`, and return what its `release` does. Warn if nothing is released. */
-  async release(key: string, options: ReleaseOptions): Promise<boolean> {
-    const ownCalls = this.#listOwnCalls(key);
-    const holding = ownCalls.filter((each) => !each.isReleaseCounted).findLast(hasUnreleasedLock);
-    // A stale holder's call is also that of a job which it has started, and which has got the key through a helper.
-    if (holding && !holding.hasLaterGrant) return holding.lock.release(options);
-
-    const locks = this.#locksByKey.get(key);
-    if (locks && (holding || mayBeHolder(ownCalls))) {
-      if (holding) holding.isReleaseCounted = true;
-      const releasing = locks.countRelease(options);
-      if (releasing) return releasing;
-      if (locks.newest?.remainingMs()) warnOfAmbiguousRelease(key);
-    } else {
-      warnOfReleaseWithoutLock(key);
+  /** Claim the key of `call`, and return whether that has succeeded within the wait of `request`. */
+  async take(call: Call, request: AcquireCall, site: CallSiteObject | undefined): Promise<boolean> {
+    const waitUntil = now() + request.waitMs;
+    const signals = [request.signal, this.source.closed];
+    let { waitMs } = request;
+    for (;;) {
+      const earlier = this.#claims.get(call.key);
+      if (earlier?.hold.remainingMs() === 0) {
+        throwIfAborted(signals);
+        this.#reportBlockedKey(earlier);
+        if (waitMs === 0) return false;
+        await waitForRelease(earlier, Math.min(waitMs, this.source.ttlMs), signals);
+      } else {
+        const hold = await this.source.acquire({
+          keys: request.keys,
+          waitMs,
+          signal: request.signal,
+        });
+        if (!hold) return false;
+        // Timing: there is no `await` between this check and the claim.
+        const rival = this.#claims.get(call.key);
+        if (!rival) {
+          this.#claim(call, hold, site);
+          return true;
+        }
+        await giveBack(hold, rival);
+      }
+      waitMs = Math.max(Math.ceil(waitUntil - now()), 0);
     }
+  }
+
+  /** Return the unreleased lock of `key`, unless the running code is known not to be its holder. */
+  find(key: string): Lock | undefined {
+    const claim = this.#claims.get(key);
+    return claim && mayActFor(claim.call) ? claim.lock : undefined;
+  }
+
+  /** Release the lock that `find` returns, or warn that there is none. */
+  async release(key: string, options: { failed?: boolean }): Promise<boolean> {
+    const lock = this.find(key);
+    if (lock) return lock.release(options);
+    warn(
+      `releaseLock(${quoteKeys([key])}) has released nothing, because its caller does not hold that lock; await acquireLock, and release once, on the same client, if it returns true. If this caller did so, a refused caller has freed its lock early; tryLock and withLock prevent that. Release a lock of tryLock with lock.release()`,
+      "not held",
+    );
     return false;
   }
 
-  /** Return the calls for `key` from which the running code continues, oldest first. */
-  #listCalls(key: string) {
-    return listCurrentCalls().filter(({ call }) => call.owner === this && call.key === key);
+  #claim(call: Call, hold: Hold, site: CallSiteObject | undefined): void {
+    const lock = this.source.createLock(hold, () => {
+      this.#claims.delete(call.key);
+      this.#lost.delete(claim);
+      for (const wake of claim.waiters) wake();
+    });
+    const claim: Claim = { call, site, hold, lock, waiters: new Set(), reportedAt: -Infinity };
+    this.#claims.set(call.key, claim);
+    hold.whenLost(() => this.#keepLost(claim));
   }
 
-  /**
-   * Return the calls of the job that has asked for `key` last. A job that asks for itself has no claim to its starter's lock:
-   *
-   *     await hf.acquireLock("k");
-   *     void handleNextPayment();    // is refused "k", and releases it in a `finally`
-   *     await work();
-   */
-  #listOwnCalls(key: string): Call[] {
-    const calls = this.#listCalls(key);
-    const latestJob = calls.at(-1)?.job;
-    return calls.filter((each) => each.job === latestJob).map((each) => each.call);
-  }
-
-  async #take(call: Call, earlierCalls: Call[], take: TakeLock): Promise<boolean> {
-    const lock = await take(() => this.#forgetLock(call));
-    if (!lock) return false;
-    call.lock = lock;
-    for (const each of earlierCalls) each.hasLaterGrant = true;
-
-    const locks = this.#locksByKey.get(call.key) ?? new UnreleasedLocks();
-    locks.add(lock);
-    this.#locksByKey.set(call.key, locks);
-    this.#keyOfLock.set(lock, call.key);
-    this.#grantCount++;
-    // The search reads every lock, so it is made only once in many grants.
-    if (this.#grantCount % this.lostLocksMax === 0) this.#abandonOldestLostLocks();
-    return true;
-  }
-
-  #forgetLock(call: Call): Promise<unknown> | undefined {
-    const lock = call.lock as Lock;
-    call.lock = undefined;
-    this.#keyOfLock.delete(lock);
-    const locks = this.#locksByKey.get(call.key);
-    const releasingOthers = locks?.remove(lock);
-    if (locks?.count === 0) this.#locksByKey.delete(call.key);
-    return releasingOthers;
-  }
-
-  #abandonOldestLostLocks(): void {
-    const lost = [...this.#keyOfLock].filter(([lock]) => lock.remainingMs() === 0);
-    const oldest = lost.slice(0, -this.lostLocksMax);
-    if (oldest.length === 0) return;
-    for (const [lock, key] of oldest) this.#locksByKey.get(key)?.abandon(lock);
+  #keepLost(claim: Claim): void {
+    this.#lost.add(claim);
+    if (this.#lost.size <= LOST_LOCKS_MAX) return;
+    const oldest = this.#lost.values().next().value as Claim;
+    void oldest.lock.release({ failed: true });
     warn(
-      `${lost.length} lost locks of acquireLock were never released, so the client has forgotten the oldest ${oldest.length}, whose workers can now be taken for later holders; call releaseLock even after a loss, or use tryLock or withLock`,
+      `more than ${LOST_LOCKS_MAX} lost locks were never released, so the client has forgotten the oldest, ${describe(oldest)}. A late releaseLock of that key can now free a later holder's lock; call releaseLock in a finally, even after a loss, or use tryLock or withLock`,
+      "forgotten",
     );
   }
+
+  /** Name the worker that blocks its key, at most once in a TTL. */
+  #reportBlockedKey(claim: Claim): void {
+    if (now() < claim.reportedAt + this.source.ttlMs) return;
+    claim.reportedAt = now();
+    const message = `this client cannot acquire a key, because a worker has lost its lock and has not released it: ${describe(claim)}. Call releaseLock in a finally, even after a loss. If that worker hangs, end it or restart this process`;
+    const fields = { name: "HoldfastWarning", code: "HOLDFAST_KEY_BLOCKED", key: claim.call.key };
+    emitWarning(Object.assign(new Error(message), fields));
+  }
 }
 
-function warnOfAmbiguousRelease(key: string): void {
-  warn(
-    `releaseLock('${key}') has left the key held, because its caller may be the holder of a lost lock or that holder's successor. The key stays held until both have released; keep the Lock from tryLock, withLock or grantOf, and release that`,
-    "ambiguous release",
-  );
+/** Return a grant that the rule forbids. An ordinary release would erase the key's checkpoint and the unclean end of its last hold. */
+async function giveBack(surplus: Hold, rival: Claim): Promise<void> {
+  // Responses can overtake each other, so the surplus grant may be the older one, and the rival's lock still held.
+  if (surplus.response.token > rival.lock.token)
+    rival.hold.lose("the cluster has granted the key again");
+  await surplus.release("unused");
 }
 
-function warnOfReleaseWithoutLock(key: string): void {
-  warn(
-    `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once, on the same client, if it returns true. If this caller did so, a refused caller has freed its lock early; tryLock and withLock prevent that. Release a lock of tryLock with lock.release()`,
-    "not held",
-  );
+/** Wait until `claim` is released or `waitMs` has passed. Reject if a signal aborts before that. */
+async function waitForRelease(claim: Claim, waitMs: number, signals: Signals): Promise<void> {
+  const { promise, resolve, reject } = Promise.withResolvers<void>();
+  const timer = setTimeout(resolve, waitMs);
+  const stopListening = onAbort(signals, reject);
+  claim.waiters.add(resolve);
+  try {
+    await promise;
+  } finally {
+    claim.waiters.delete(resolve);
+    stopListening();
+    clearTimeout(timer);
+  }
+}
+
+function describe({ call, site }: Claim): string {
+  const place = site?.scriptName ? ` at ${site.scriptName}:${site.lineNumber}` : "";
+  return `${quoteKeys([call.key])}, from acquireLock${place}`;
 }

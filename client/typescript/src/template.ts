@@ -74,7 +74,7 @@ export class Template {
     return this.#literals.join("{}");
   }
 
-  render(args: object): string {
+  render(args: object, writeDecimal = formatDecimal): string {
     const texts = this.paths.map((path, index) => {
       const value = readPath(args, path);
       const isExact = typeof value === "bigint" || Number.isSafeInteger(value);
@@ -84,7 +84,7 @@ export class Template {
           `{${path}} in '${this.text}' is ${found}; pass a string, a safe integer or a bigint`,
         );
       }
-      return `${value instanceof Decimal ? formatDecimal(value) : value}${this.#literals[index + 1]}`;
+      return `${value instanceof Decimal ? writeDecimal(value) : value}${this.#literals[index + 1]}`;
     });
     return this.prefix + texts.join("");
   }

@@ -19,7 +19,10 @@ export class Decimal {
     const [, sign, whole = "", fraction = "", exponent = "0"] = DECIMAL.exec(this.text) ?? [];
     const digits = (whole + fraction).replace(/^0+/, "");
     const point = digits.length - fraction.length + Number(exponent);
-    return { sign: sign === "-" ? sign : "", digits: digits.replace(/0+$/, ""), point };
+    // The pattern /0+$/ would take quadratic time for a long run of zeros before another digit.
+    let end = digits.length;
+    while (digits[end - 1] === "0") end--;
+    return { sign: sign === "-" ? sign : "", digits: digits.slice(0, end), point };
   }
 
   toString(): string {
@@ -83,6 +86,12 @@ export function formatDecimal(value: Decimal): string {
   if (point <= 0) return `${sign}0.${"0".repeat(-point)}${digits}`;
   if (point >= digits.length) return sign + digits.padEnd(point, "0");
   return `${sign}${digits.slice(0, point)}.${digits.slice(point)}`;
+}
+
+/** Write a decimal as `formatDecimal` does, but zero without a sign, so that equal values have one text. */
+export function formatPlainDecimal(value: Decimal): string {
+  const text = formatDecimal(value);
+  return text === "-0" ? "0" : text;
 }
 
 /** Write an instant as Python's `isoformat()` does in UTC. */

@@ -120,6 +120,9 @@ export const DAY_MS = 24 * HOUR_MS;
 /** The default and the limit of the time until a pending key is looked up. */
 export const CHECK_AFTER_MS = HOUR_MS;
 export const CHECK_AFTER_MS_MAX = 366 * DAY_MS;
+export const KEY_BYTES_MAX = 512;
+/** The cluster remembers this many forced and unreleased holds of a session, and drops the oldest. */
+export const FORCED_TOKENS_MAX = 1_000;
 export const WAIT_MS_MAX = 30_000;
 export const RETAIN_MS_MAX = 30 * DAY_MS;
 /** The limit of a result, and of the kept arguments. */

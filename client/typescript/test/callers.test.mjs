@@ -101,18 +101,15 @@ for (const [name, prepare] of Object.entries({
   });
 }
 
-test("a stale holder keeps its own fence, and an unknown caller gets neither", async (t) => {
+test("a surplus grant leaves the unclean end of the stale holder for the next one", async (t) => {
   const { hf, key, isHeld, force } = start(t);
-  const asked = createGate();
-  const unknown = asked.then(() => hf.grantOf(key));
   await hf.acquireLock(key);
   const { fence } = hf.grantOf(key);
   await force();
-  const successor = await (async () => (await hf.acquireLock(key)) && hf.grantOf(key))();
-  asked.open();
-  assert.deepEqual([hf.grantOf(key).fence, await unknown], [fence, undefined]);
-  assert.deepEqual([await hf.releaseLock(key), await isHeld()], [false, true]);
-  assert.equal(await hf.releaseLock(successor), true);
+  assert.deepEqual([await hf.acquireLock(key), await isHeld()], [false, false]);
+  assert.deepEqual([hf.grantOf(key).fence, await hf.releaseLock(key)], [fence, false]);
+  const { previous } = await post("locks/acquire", { keys: [key], ttl_ms: 1_000 });
+  assert.deepEqual([previous.token, previous.ended], [fence, "forced"]);
 });
 
 test("callers that compete through a helper, and release only what they got, hear nothing", async (t) => {

@@ -1,15 +1,10 @@
 // Generated programs, in which the jobs of one process take, lose and release locks in every way. The properties:
 //
 // 1. A use is protected until its own release, unless the cluster ends it.
-// 2. A job never gets the fence of another job's live hold. It gets its own, unless it is ambiguous after a loss.
-// 3. When every use has ended, the key is free. The release of a recognized holder frees it at once.
+// 2. A job gets the fence of its own hold, even after a loss.
+// 3. A release ends its own hold at once. After as many releases as acquires, every key is free, also for this client.
 // 4. A job that asks to wait is granted the key.
-//
-// The exceptions, which docs/reference/typescript.md names too:
-//
-// * To 1: an unrecognized job that releases by key without a lock, or twice, can free another's lock. So can a recognized one
-//   that has started a job which got the key. No program does that.
-// * To 3 and 4: after a lost lock that is never released, an ambiguous release leaves the key held. The client must then warn.
+// 5. A grant that no job has got goes back as unused.
 //
 // HOLDFAST_TEST_SEED and HOLDFAST_TEST_PROGRAMS choose other and more programs.
 
@@ -23,11 +18,12 @@ import { sleep } from "./time.mjs";
 
 const FIRST_SEED = Number(process.env.HOLDFAST_TEST_SEED ?? 1);
 const PROGRAM_COUNT = Number(process.env.HOLDFAST_TEST_PROGRAMS ?? 300);
-/** Each program takes over a virtual minute, and a test may take a virtual hour. */
+/** A test may take a virtual hour. */
 const PROGRAMS_PER_TEST = 30;
+const TTL_MS = 1_000;
 const KEYS = ["a", "b"];
 /** Longer than all work of a program together. */
-const WAIT_MS = 5_000;
+const WAIT_MS = 25_000;
 
 const inTimer = (action) => new Promise((resolve) => setTimeout(() => resolve(action()), 0));
 
@@ -40,13 +36,12 @@ const WAYS = {
     if (isHeld || job.isCareless) await release(() => hf.releaseLock(key));
   },
   // A consumer's loop, whose `finally` also runs for a message that is refused.
-  async loop({ hf, key, options, job, work, release }) {
+  async loop({ hf, key, options, job, work, release, note }) {
     if (await hf.acquireLock(key, options)) await work(() => hf.grantOf(key));
     await release(() => hf.releaseLock(key));
-    if (!job.releasesLostLock) return; // its next release would stand in for the missing one
     for (const ms of job.stepsMs) {
       await sleep(ms / 10);
-      await hf.acquireLock(key);
+      if (await hf.acquireLock(key)) note();
       await hf.releaseLock(key);
     }
   },
@@ -93,8 +88,9 @@ const WAYS = {
     await release(() => inTimer(() => hf.releaseLock(key)));
   },
 };
-const UNRECOGNIZED_WAYS = new Set(["helper", "batch", "timer"]);
 const HANDLE_WAYS = new Set(["grant", "tryLock", "withLock"]);
+/** The ways in which the guard knows the caller, which may therefore release by key without a lock. */
+const GUARDED_WAYS = new Set(["direct", "loop", "chain"]);
 
 /** Return the jobs of a program. Their times have fractions, so that no two jobs act at once, and each run is the same. */
 function generateProgram(seed) {
@@ -111,7 +107,8 @@ function generateProgram(seed) {
     waits: random() < 0.6,
     stepsMs: range(3, () => 60 * random()),
     loss: pick("force", "force", "expire", undefined, undefined, undefined),
-    releasesLostLock: random() < 0.85,
+    // The client learns of the loss from a renewal, and not only from a later grant or from the release.
+    outlastsRenewal: random() < 0.2,
     asksTwice: random() < 0.3,
     // Releases although it was refused, and releases twice.
     isCareless: random() < 0.5,
@@ -123,24 +120,34 @@ function generateProgram(seed) {
 /** One run of a program, which checks the properties. */
 class Run {
   #running = [];
-  #keysWithLoss = new Set();
-  #keysWithAbandonedLock = new Set();
-  #keysWithRefusedWait = new Set();
+  #deliveredHolds = new Set();
 
   constructor(table) {
     this.table = table;
-    this.hf = connect(table.url);
+    this.hf = connect(table.url, { ttlMs: TTL_MS });
   }
 
-  async check(jobs, warnings) {
+  async check(jobs) {
+    const firstIndex = this.table.holds.length;
     for (const job of jobs) this.#start(job);
     // The list grows while jobs start others.
     for (const each of this.#running) assert.ifError(await each);
-    for (const key of KEYS) {
-      if (!this.table.findHolder(key) && !this.#keysWithRefusedWait.has(key)) continue;
-      assert.ok(this.#keysWithAbandonedLock.has(key), `'${key}' was left held`);
-      assert.match(warnings(), new RegExp(`releaseLock\\('${key}'\\) has left the key held`));
+    for (const hold of this.table.holds.slice(firstIndex)) {
+      if (hold.ended !== "released") continue;
+      assert.equal(hold.outcome === "unused", !this.#deliveredHolds.has(hold), inspect(hold));
     }
+    for (const key of KEYS) {
+      assert.equal(this.table.findHolder(key), undefined, `'${key}' was left held`);
+      assert.ok(await this.hf.acquireLock(key), `'${key}' was left claimed`);
+      await this.hf.releaseLock(key);
+    }
+  }
+
+  /** Return the hold that a job has just been given. */
+  #noteDelivery(key) {
+    const hold = this.table.findNewest(key);
+    this.#deliveredHolds.add(hold);
+    return hold;
   }
 
   #start(job) {
@@ -155,39 +162,31 @@ class Run {
       key: job.key,
       options: { waitMs: job.waits ? WAIT_MS : 0 },
       job,
-      work: (getGrant) => this.#work(job, (hold = this.table.findNewest(job.key)), getGrant),
+      work: (getGrant) => this.#work(job, (hold = this.#noteDelivery(job.key)), getGrant),
+      note: () => this.#noteDelivery(job.key),
       release: (release) => this.#release(job, hold, release),
     });
-    if (job.waits && !hold) this.#keysWithRefusedWait.add(job.key);
+    assert.ok(hold || !job.waits, `${job.way} has waited in vain`);
   }
 
   async #work(job, hold, getGrant) {
     if (job.child) this.#start(job.child);
     for (const [step, ms] of job.stepsMs.entries()) {
       await sleep(ms);
-      if (step === 0 && job.loss && !hold.ended) this.#lose(job);
+      if (step === 0 && job.loss && !hold.ended) this.table[job.loss](job.key);
+      if (step === 1 && job.outlastsRenewal) await sleep(TTL_MS / 2);
       const fence = (await getGrant())?.fence;
       assert.notEqual(hold.ended, "released", `another job has freed the lock of ${job.way}`);
-      if (fence === hold.token) continue;
-      const mayBeAmbiguous = UNRECOGNIZED_WAYS.has(job.way) && this.#keysWithLoss.has(job.key);
-      assert.ok(mayBeAmbiguous, `${job.way} did not get its fence`);
-      const isLive = fence !== undefined && fence === this.table.findHolder(job.key)?.token;
-      assert.ok(!isLive, `${job.way} got its successor's fence`);
+      assert.equal(fence, hold.token, `${job.way} did not get its fence`);
     }
   }
 
-  #lose({ loss, key }) {
-    for (const each of loss === "force" ? [key] : KEYS) this.#keysWithLoss.add(each);
-    this.table[loss](key);
-  }
-
   async #release(job, hold, release) {
-    if (hold?.ended === "lost" && !job.releasesLostLock)
-      return void this.#keysWithAbandonedLock.add(job.key);
     await release();
-    if (UNRECOGNIZED_WAYS.has(job.way)) return;
     assert.ok(!hold || hold.ended, `the release of ${job.way} has left its lock held`);
-    if (job.isCareless && (HANDLE_WAYS.has(job.way) || !job.child)) {
+    // A job that the caller has started looks like a helper that acquires for it.
+    const isGuarded = GUARDED_WAYS.has(job.way) && !job.child;
+    if (job.isCareless && (isGuarded || HANDLE_WAYS.has(job.way))) {
       await sleep(job.stepsMs[0]);
       assert.equal(await release(), false, `the second release of ${job.way} has freed a lock`);
     }
@@ -198,15 +197,15 @@ for (let offset = 0; offset < PROGRAM_COUNT; offset += PROGRAMS_PER_TEST) {
   const count = Math.min(PROGRAMS_PER_TEST, PROGRAM_COUNT - offset);
   const seeds = range(count, (index) => FIRST_SEED + offset + index);
   test(`the programs ${seeds[0]} to ${seeds.at(-1)} keep the properties of ownership`, async (t) => {
-    const [table, warnings] = [await startTable(t), watchWarnings(t)];
+    const table = await startTable(t);
+    watchWarnings(t);
     for (const seed of seeds) {
       const [jobs, run] = [generateProgram(seed), new Run(table)];
-      await run.check(jobs, warnings).catch((cause) => {
+      await run.check(jobs).catch((cause) => {
         throw new Error(`seed ${seed}: ${cause.message}\n${inspect(jobs, { depth: 5 })}`);
       });
       table.expire();
       await run.hf.close();
-      await sleep(70_000); // ends the summary of this program's warnings
       process.emitWarning.mock.resetCalls();
     }
   });

@@ -179,26 +179,47 @@ test("renewals, repeated releases and an idle session's close carry no request's
   assert.deepEqual([[...seen], node.received("sessions/close").length], [[undefined], 1]);
 });
 
-for (const order of [
-  [0, 1],
-  [1, 0],
-]) {
-  test(`after 200 other calls, a lost holder and its successor release their own holds in the order ${order}`, async (t) => {
-    const node = await startNode(t);
-    const hf = connect(node.url);
-    const work = async (index) => {
-      await sleep(index);
-      await hf.acquireLock("k");
-      const { token } = hf.grantOf("k");
-      for (const key of range(200, String))
-        if (await hf.acquireLock(key)) await hf.releaseLock(key);
-      await sleep(100 * (1 + order[index]));
-      await hf.releaseLock("k");
-      assert.equal(node.received("locks/release").at(-1).token, token);
-    };
-    await Promise.all(range(2, work));
+/** Hold 1,101 locks. Return them with a function that forces those from `from` to `to`, as the cluster would report it. */
+async function holdMany(t) {
+  let listed = [];
+  const release = ({ token }) => {
+    listed = listed.filter((each) => each !== token);
+    return notHeld("forced")();
+  };
+  const node = await startNode(t, {
+    "sessions/renew": () => ({ remaining_ms: 10_000, forced: listed }),
+    "locks/release": release,
+  });
+  watchWarnings(t);
+  const [hf, locks] = [connect(node.url), []];
+  for (const key of range(1_101, String)) locks.push(await hf.tryLock(key));
+  const force = (from, to) => {
+    listed = [...listed, ...locks.slice(from, to).map((each) => each.token)].slice(-1_000);
+  };
+  return { node, locks, force, countHeld: () => locks.filter((each) => each.remainingMs()).length };
+}
+
+for (const releaseCount of [0, 5]) {
+  test(`all holders are told of more forced locks than a renewal lists, after ${releaseCount} releases`, async (t) => {
+    const { node, locks, force, countHeld } = await holdMany(t);
+    force(0, 1_100);
+    for (const lock of locks.slice(500, 500 + releaseCount)) await lock.release();
+    await sleep(4_000);
+    assert.equal(countHeld(), 0);
+    assert.throws(locks[0].throwIfLost, /1000 or more holds/);
+    const endings = ["locks/release", "sessions/close"].map((path) => node.received(path).length);
+    assert.deepEqual(endings, [releaseCount, 0]);
   });
 }
+
+test("a lock outlasts any number of forced ones that the renewals have listed", async (t) => {
+  const { force, countHeld } = await holdMany(t);
+  force(0, 999);
+  await sleep(4_000);
+  force(999, 1_100);
+  await sleep(20_000);
+  assert.equal(countHeld(), 1);
+});
 
 const notHeld = (ended) => () => ({ ...problem(409, "not_held"), ended });
 const UNKNOWN = () => problem(504, "unknown_outcome");

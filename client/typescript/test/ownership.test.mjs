@@ -5,6 +5,7 @@ import { test } from "node:test";
 import { connect } from "../dist/index.mjs";
 import { KeyedLocks } from "../dist/ownership.js";
 import { range, watchWarnings } from "./kit.mjs";
+import { problem, startNode } from "./nodes.mjs";
 import { startTable } from "./table.mjs";
 import { sleep } from "./time.mjs";
 
@@ -18,88 +19,116 @@ async function start(t) {
     warnings: watchWarnings(t),
     isHeld: () => table.findHolder("k") !== undefined,
     acquireInHelper: async () => assert.ok(await hf.acquireLock("k")),
-    /** Acquire directly, and return the grant with a function that releases by key as that caller. */
-    async acquireAsKnownCaller() {
-      const acquired = hf.acquireLock("k");
-      const grant = await acquired.then(() => hf.grantOf("k"));
-      return { grant, release: async () => acquired.then(() => hf.releaseLock("k")) };
-    },
   };
 }
 
-test("ambiguous callers get no fence, and only their last release frees the key", async (t) => {
-  const { hf, table, isHeld, acquireInHelper, warnings } = await start(t);
-  await acquireInHelper();
-  table.force("k");
-  await acquireInHelper();
-  assert.equal(hf.grantOf("k"), undefined);
-  assert.equal(await hf.releaseLock("k", { failed: true }), false);
-  assert.deepEqual([hf.grantOf("k"), isHeld()], [undefined, true]);
-  assert.match(warnings(), /releaseLock\('k'\) has left the key held.*keep the Lock/);
-  assert.deepEqual([await hf.releaseLock("k"), isHeld()], [true, false]);
-  assert.equal(table.findNewest("k").outcome, "failed");
-});
-
-test("a helper's lost lock without a successor still gives its grant, which shows the loss", async (t) => {
-  const { hf, table, acquireInHelper } = await start(t);
-  await acquireInHelper();
-  table.expire();
-  await sleep(10_000);
-  assert.equal(hf.grantOf("k").signal.aborted, true);
-});
-
-for (const [name, release] of Object.entries({
-  key: (stale) => stale.release(),
-  "its Lock": (stale) => stale.grant.release(),
+for (const [name, lose] of Object.entries({
+  "an unnoticed forced release": (table) => table.force("k"),
+  "a forced release": (table) => (table.force("k"), sleep(4_000)),
+  "an unnoticed expiry": (table) => table.expire(),
+  "an expiry": (table) => (table.expire(), sleep(4_000)),
 })) {
-  test(`a stale holder's release by ${name} frees the key of a successor that has released`, async (t) => {
-    const { hf, table, isHeld, acquireInHelper, acquireAsKnownCaller } = await start(t);
-    const stale = await acquireAsKnownCaller();
-    table.expire();
+  test(`after ${name}, only acquireLock of the same client is refused until the release`, async (t) => {
+    const { hf, table, isHeld, acquireInHelper } = await start(t);
     await acquireInHelper();
+    const stale = hf.grantOf("k");
+    await lose(table);
+    const tryInHelper = async () => hf.acquireLock("k");
+    assert.deepEqual([await tryInHelper(), isHeld()], [false, false]);
+    assert.ok(table.holds.slice(1).every((each) => each.outcome === "unused"));
+    assert.deepEqual([hf.grantOf("k") === stale, stale.signal.aborted], [true, true]);
+    await connect(table.url).withLock("k", () => {});
+    const lock = await hf.tryLock("k");
     assert.deepEqual([await hf.releaseLock("k"), isHeld()], [false, true]);
-    assert.deepEqual([await release(stale), isHeld()], [false, false]);
-    assert.equal(table.findNewest("k").outcome, undefined);
+    await lock.release();
+    assert.deepEqual([await tryInHelper(), await hf.releaseLock("k")], [true, true]);
   });
 }
 
-test("an ambiguous release does not count towards a lock that is granted later", async (t) => {
-  const { hf, table, isHeld, acquireAsKnownCaller } = await start(t);
-  const first = await acquireAsKnownCaller();
-  table.force("k");
-  const second = await acquireAsKnownCaller();
-  await hf.releaseLock("k");
-  table.force("k");
-  const third = await acquireAsKnownCaller();
-  await first.release();
-  await second.release();
-  assert.equal(isHeld(), true);
-  assert.equal(await third.release(), true);
-});
-
-test("a stale holder that has started its successor through a helper never acts for it", async (t) => {
+test("a call that waits at the cluster gets the key only after the stale holder's release", async (t) => {
   const { hf, table, isHeld, acquireInHelper } = await start(t);
-  await hf.acquireLock("k");
-  const { fence } = hf.grantOf("k");
+  await acquireInHelper();
+  const waiting = hf.acquireLock("k", { waitMs: Infinity });
+  await sleep(100);
   table.force("k");
-  await (async () => {
-    await acquireInHelper();
-    await hf.releaseLock("k");
-  })();
-  assert.equal(hf.grantOf("k").fence, fence);
-  await hf.releaseLock("k");
-  assert.equal(isHeld(), false);
+  assert.equal(await Promise.race([waiting, sleep(60_000, "waits")]), "waits");
+  assert.deepEqual(
+    table.holds.map((each) => each.outcome),
+    [undefined, "unused"],
+  );
+  await hf.grantOf("k").release();
+  assert.deepEqual([await waiting, isHeld(), hf.grantOf("k").fence], [true, true, 3]);
 });
 
-test("a stale holder's release is counted once, although it is refused and releases again", async (t) => {
-  const { hf, table, isHeld } = await start(t);
-  await hf.acquireLock("k");
+test("a wait in the client ends at its time, at an abort and at close, and claims nothing", async (t) => {
+  const { hf, table, acquireInHelper } = await start(t);
+  await acquireInHelper();
   table.force("k");
-  const successor = await (async () => (await hf.acquireLock("k"), hf.grantOf("k")))();
-  await hf.releaseLock("k");
-  assert.equal(await hf.acquireLock("k"), false);
-  assert.deepEqual([await hf.releaseLock("k"), isHeld()], [false, true]);
-  assert.deepEqual([await successor.release(), isHeld()], [true, false]);
+  await sleep(4_000);
+  const wait = async (options) => hf.acquireLock("k", { waitMs: Infinity, ...options });
+  const startedAt = performance.now();
+  assert.deepEqual(
+    [await wait({ waitMs: 25_000 }), performance.now() - startedAt],
+    [false, 25_000],
+  );
+  const stopping = new AbortController();
+  setTimeout(() => stopping.abort(), 100);
+  await assert.rejects(wait({ signal: stopping.signal }), { name: "AbortError" });
+  await Promise.all([assert.rejects(wait(), { name: "ClientClosed" }), hf.close()]);
+  await assert.rejects(wait({ waitMs: 0 }), { name: "ClientClosed" });
+  assert.equal(table.holds.length, 1);
+});
+
+test("a grant that a newer one has overtaken goes back, and the newer lock stays held", async (t) => {
+  const answers = [() => sleep(500, { token: 1 }), () => ({ token: 2 })];
+  const acquire = () => answers.shift()?.() ?? problem(409, "held");
+  const node = await startNode(t, { "locks/acquire": acquire });
+  const hf = connect(node.url);
+  const late = hf.acquireLock("k");
+  await sleep(10);
+  assert.deepEqual(await Promise.all([hf.acquireLock("k"), late]), [true, false]);
+  const released = node.received("locks/release").map(({ token, outcome }) => [token, outcome]);
+  assert.deepEqual([released, hf.grantOf("k").signal.aborted], [[[1, "unused"]], false]);
+});
+
+test("a blocked key is reported once in each TTL, with the place of its acquire, while calls are refused", async (t) => {
+  const { hf, table, acquireInHelper } = await start(t);
+  const listReports = () =>
+    process.emitWarning.mock.calls
+      .map((each) => each.arguments[0])
+      .filter((each) => each.code === "HOLDFAST_KEY_BLOCKED");
+  await acquireInHelper();
+  table.force("k");
+  await sleep(60_000);
+  assert.deepEqual(listReports(), []);
+  await Promise.all(range(5, () => hf.acquireLock("k", { waitMs: 25_000 })));
+  await sleep(60_000);
+  assert.deepEqual(
+    listReports().map((each) => each.key),
+    ["k", "k", "k"],
+  );
+  assert.match(
+    listReports()[0].message,
+    /'k', from acquireLock at .*ownership\.test\.mjs:\d+\. Call releaseLock in a finally/,
+  );
+});
+
+test("a holder that is refused its own key after 200 other calls still releases it", async (t) => {
+  const { hf } = await start(t);
+  await hf.acquireLock("k");
+  for (const key of range(200, String)) await hf.acquireLock(key);
+  assert.deepEqual([await hf.acquireLock("k"), await hf.releaseLock("k")], [false, true]);
+});
+
+test("a call by key refuses what is not one key, and accepts the missing grant of a refused caller", async (t) => {
+  const { hf } = await start(t);
+  await assert.rejects(hf.acquireLock(["a", "b"]), /only tryLock and withLock take a list/);
+  await hf.acquireLock("7");
+  for (const wrong of [7, ["7"], Promise.resolve("7")])
+    await assert.rejects(hf.releaseLock(wrong), /takes one key or the grant/);
+  await hf.acquireLock("undefined");
+  assert.equal(await hf.releaseLock(hf.grantOf("other")), false);
+  assert.deepEqual([await hf.releaseLock("7"), await hf.releaseLock("undefined")], [true, true]);
 });
 
 for (const [name, startJob] of Object.entries({
@@ -145,32 +174,17 @@ test("a refused caller releases the lock that a helper has got for it after seve
   assert.equal(await hf.releaseLock("k"), true);
 });
 
-/** Return a stand-in for a lock that `keyed` has got through a helper. */
-async function addLock(keyed, key, { isLost }) {
-  const lock = { isLost, isReleased: false, remainingMs: () => (lock.isLost ? 0 : 1) };
-  await keyed.acquire(key, async (onRelease) => {
-    lock.release = async () => ((lock.isReleased = true), onRelease(), !lock.isLost);
-    return lock;
+test("the oldest lost locks beyond 10,000 are forgotten with a warning, and no held one is", async (t) => {
+  const warnings = watchWarnings(t);
+  const keyed = new KeyedLocks({
+    acquire: async ({ keys }) => ({ whenLost: (listener) => keys[0] !== "held" && listener() }),
+    createLock: (_, release) => ({ release }),
   });
-  return lock;
-}
-
-test("the oldest lost locks beyond the limit are forgotten with a warning, and no held one is", async (t) => {
-  const [keyed, warnings] = [new KeyedLocks(4), watchWarnings(t)];
-  const held = await addLock(keyed, "held", { isLost: false });
-  for (const key of range(11, String)) await addLock(keyed, key, { isLost: true });
-  const kept = range(11, String).filter((key) => keyed.findGrant(key));
-  assert.deepEqual([kept, held.isReleased], [["7", "8", "9", "10"], false]);
-  assert.match(warnings(), /lost locks of acquireLock were never released/);
-});
-
-test("a forgotten lost lock does not leave its counted release to the successor", async (t) => {
-  watchWarnings(t);
-  const keyed = new KeyedLocks(2);
-  const stale = await addLock(keyed, "k", { isLost: true });
-  const successor = await addLock(keyed, "k", { isLost: false });
-  await keyed.release("k", {});
-  for (const key of ["a", "b"]) await addLock(keyed, key, { isLost: true });
-  assert.deepEqual([stale.isReleased, successor.isReleased], [true, false]);
-  assert.equal(await keyed.release("k", {}), true);
+  const keys = ["held", ...range(10_002, String)];
+  for (const key of keys) await keyed.take({ key }, { keys: [key], waitMs: 0 });
+  assert.deepEqual(
+    keys.filter((key) => !keyed.find(key)),
+    ["0", "1"],
+  );
+  assert.match(warnings(), /lost locks were never released.*'0'/);
 });

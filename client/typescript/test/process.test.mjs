@@ -23,7 +23,8 @@ async function runProgram(t, script, program) {
   t.after(() => server.close().closeAllConnections());
   const text = `
     import { connect } from "${PACKAGE}";
-    const hf = connect("http://127.0.0.1:${server.address().port}", { ttlMs: 600_000 });
+    const url = "http://127.0.0.1:${server.address().port}";
+    const hf = connect(url, { ttlMs: 600_000 });
     ${program}`;
   const options = ["--expose-gc", "--input-type=module", "--eval", text];
   return (await promisify(execFile)(process.execPath, options, { timeout: 60_000 })).stdout;
@@ -44,6 +45,21 @@ test("a process that ends after an aborted wait first repeats the withdrawal", a
     await waiting.catch((error) => console.log(error.name));`;
   const script = { "locks/acquire": acquire, "locks/cancel": () => answers.shift() };
   assert.deepEqual([await runProgram(t, script, program), answers], ["AbortError\n", []]);
+});
+
+test("the locks of a collected client stay held", async (t) => {
+  const endings = [];
+  const end = (body) => void endings.push(body);
+  const program = `
+    import { setImmediate } from "node:timers/promises";
+    const lock = await connect(url).tryLock("a");
+    await connect(url).acquireLock("b");
+    await setImmediate();
+    gc();
+    await hf.tryLock("after the collection");
+    console.log(lock.signal.aborted);`;
+  const output = await runProgram(t, { "locks/release": end, "sessions/close": end }, program);
+  assert.deepEqual([output, endings], ["false\n", []]);
 });
 
 test("ended grants are freed although each was in an AsyncLocalStorage and had a listener", async (t) => {

@@ -5,7 +5,7 @@ import { sleep } from "./time.mjs";
 
 const EXPIRED = problem(409, "session_expired");
 
-/** Start the node. A *hold* is `{ token, key, session, ended, outcome }`, where `ended` is "released" or "lost". */
+/** Start the node. A *hold* is `{ token, key, session, ended, outcome, isListed }`, where `ended` is "released" or "lost". */
 export async function startTable(t) {
   const [holds, waiters, openSessions, answers] = [[], new Set(), new Set(), new Map()];
   const findHolder = (key) => holds.findLast((each) => each.key === key && !each.ended);
@@ -35,7 +35,11 @@ export async function startTable(t) {
 
   const { url } = await startNode(t, {
     sessions: ({ session, ttl_ms }) => (openSessions.add(session), { remaining_ms: ttl_ms }),
-    "sessions/renew": ({ session }) => (openSessions.has(session) ? undefined : EXPIRED),
+    "sessions/renew": ({ session }) => {
+      if (!openSessions.has(session)) return EXPIRED;
+      const listed = holds.filter((each) => each.session === session && each.isListed);
+      return { remaining_ms: 10_000, forced: listed.map((each) => each.token) };
+    },
     "locks/acquire": (body) => {
       const id = `${body.session}/${body.request_id}`;
       if (!answers.has(id)) answers.set(id, acquire(body));
@@ -43,6 +47,7 @@ export async function startTable(t) {
     },
     "locks/release": ({ token, outcome }) => {
       const hold = holds[token - 1];
+      hold.isListed = false;
       if (hold.ended) return problem(409, "not_held");
       hold.outcome = outcome;
       end(hold, "released");
@@ -52,10 +57,15 @@ export async function startTable(t) {
 
   return {
     url,
+    holds,
     findHolder,
     findNewest: (key) => holds.findLast((each) => each.key === key),
-    /** End the hold of `key`. Its client notices that only at its release. */
-    force: (key) => end(findHolder(key), "lost"),
+    /** End the hold of `key`. Its client notices that at its next renewal. */
+    force(key) {
+      const hold = findHolder(key);
+      hold.isListed = true;
+      end(hold, "lost");
+    },
     /** End all sessions. A client notices that at its next request. */
     expire() {
       openSessions.clear();

@@ -10,7 +10,8 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorFromProblem, UnknownOutcome, Unreachable } from "../errors.js";
-import { type AcquireCall, type Answer, type AskTerms, quoteKeys } from "./call.js";
+import { quoteKeys } from "../keys.js";
+import type { AcquireCall, Answer, AskTerms } from "./call.js";
 import { Withdrawals } from "./cleanup.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";

@@ -64,8 +64,3 @@ export function askWithoutWaiting<T>(
 ): Promise<Answer<T>> {
   return ask({ seatedUntil: 0, waitUntil, timeoutFrom, place }).finally(() => place.leave());
 }
-
-/** Return `keys` as a message names them: `'a', 'b'`. */
-export function quoteKeys(keys: readonly string[]): string {
-  return `'${keys.join("', '")}'`;
-}

@@ -25,8 +25,8 @@
 // caller has its `false` already, and that an earlier try may always have released the hold.
 
 import { errorFromProblem, LockLost, UnknownOutcome, warn } from "../errors.js";
+import { quoteKeys } from "../keys.js";
 import * as wire from "../wire.js";
-import { quoteKeys } from "./call.js";
 import { Cleanup } from "./cleanup.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
@@ -41,7 +41,7 @@ export interface HoldSession {
   readonly transport: Transport;
   readonly lease: Lease;
   remainingMs(): number;
-  forget(token: number): void;
+  forget(token: number, refusal?: wire.Problem): void;
   windDownIfIdle(options?: { isBackground: boolean }): Promise<void>;
 }
 
@@ -62,6 +62,7 @@ export class Hold {
   /** Why the hold is invalid, or undefined while it is valid. */
   #loss: { reason: string; cause?: unknown; error?: LockLost } | undefined;
   #listener: ((reason: LockLost) => void) | undefined;
+  #onLost: (() => void) | undefined;
   #hasEnded = false;
   /** Whether the release has shown that the hold was lost unnoticed. */
   #wasTakenAway = false;
@@ -86,6 +87,12 @@ export class Hold {
     else this.#listener = listener;
   }
 
+  /** Call `listener` once if the hold is lost, or becomes lost, before its holder ends it. */
+  whenLost(listener: () => void): void {
+    if (this.#loss) listener();
+    else this.#onLost = listener;
+  }
+
   /** End the work's claim to the lock, and warn of that once. */
   lose(reason: string, cause?: unknown): void {
     if (!this.#loss) this.#warnOfLoss(cause ? `${reason}: ${cause}` : reason);
@@ -99,6 +106,9 @@ export class Hold {
   #invalidate(reason: string, cause?: unknown): void {
     if (this.#loss) return;
     this.#loss = { reason, cause };
+    const onLost = this.#onLost;
+    this.#onLost = undefined;
+    if (!this.#hasEnded) onLost?.();
     this.#listener?.(this.#buildLoss());
   }
 
@@ -139,7 +149,7 @@ export class Hold {
     }
 
     const { problem, mayHaveActed } = response;
-    session.forget(this.response.token);
+    session.forget(this.response.token, problem);
     if (problem) this.#judgeRefusal(problem, before, { mayBeRepeat: mayHaveActed });
     await session.windDownIfIdle();
     return !problem;
@@ -148,7 +158,7 @@ export class Hold {
   async #releaseInBackground(release: Cleanup, before: BeforeRelease): Promise<void> {
     const { session } = this;
     const response = await release.repeatDuring(session.lease);
-    session.forget(this.response.token);
+    session.forget(this.response.token, response?.problem);
     if (response?.problem) this.#judgeRefusal(response.problem, before, { mayBeRepeat: true });
     await session.windDownIfIdle({ isBackground: true });
   }

@@ -41,8 +41,8 @@ const WATCH_FRACTION = 0.1;
 interface LeaseListener {
   /** The cluster `clusterId` has confirmed the lease, in response to a request of the time `sentAt`. */
   onConfirmed(clusterId: string | undefined, sentAt: number): void;
-  /** An operator has ended the hold `token`. */
-  onForced(token: number): void;
+  /** A renewal has listed the holds that an operator has ended, and that are not yet released. */
+  onForced(tokens: readonly number[]): void;
   /** The lease has ended. This is called once. */
   onEnd(reason: string, cause: unknown): void;
 }
@@ -148,7 +148,7 @@ export class Lease {
       this.#deadline = sentAt + renewed.remaining_ms * LEASE_FRACTION;
       queueMicrotask(() => this.#armStandby(this.#renewedAt + this.ttlMs * STANDBY_FRACTION));
     }
-    for (const token of renewed.forced ?? []) this.listener.onForced(token);
+    if (renewed.forced) this.listener.onForced(renewed.forced);
   }
 
   /** Let the standby renew at `dueAt`, unless the event loop runs just before. */

@@ -20,6 +20,7 @@ import type { AcquireCall, Answer, AskTerms } from "./call.js";
 import { Cleanup, type Withdrawal, type Withdrawals } from "./cleanup.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
+import { ForcedHolds } from "./forced.js";
 import { Hold, type HoldSession } from "./hold.js";
 import type { KnownCluster } from "./known.js";
 import { Lease } from "./lease.js";
@@ -43,6 +44,7 @@ export class Session implements HoldSession {
   readonly lease: Lease;
   /** The holds by their tokens. */
   readonly #holds = new Map<number, Hold>();
+  readonly #forced = new ForcedHolds();
   /** The request ids that may still be sent or cancelled, in ascending order. */
   readonly #unfinished = new Set<number>();
   #lastRequestId = 0;
@@ -61,7 +63,7 @@ export class Session implements HoldSession {
   ) {
     this.lease = new Lease(transport, this.id, ttlMs, {
       onConfirmed: (clusterId, sentAt) => this.#followRenewal(clusterId, sentAt),
-      onForced: (token) => this.#holds.get(token)?.lose("an operator has ended the hold"),
+      onForced: (tokens) => this.#loseForced(tokens),
       onEnd: (reason, cause) => {
         clearTimeout(this.#idleTimer);
         for (const hold of this.#holds.values()) runDetached(() => hold.lose(reason, cause));
@@ -189,9 +191,28 @@ export class Session implements HoldSession {
     });
   }
 
-  /** Drop the hold `token`, which has ended. */
-  forget(token: number): void {
+  /** Drop the hold `token`, which has ended. `refusal` is the cluster's answer to its release, if that has come too late. */
+  forget(token: number, refusal?: wire.Problem): void {
     this.#holds.delete(token);
+    if (refusal?.ended !== "forced") return;
+    this.#forced.recordRelease(token);
+    this.#endIfForcedAreUnknown();
+  }
+
+  // Forced releases
+
+  #loseForced(tokens: readonly number[]): void {
+    for (const token of tokens) this.#holds.get(token)?.lose("an operator has ended the hold");
+    this.#forced.recordRenewal(tokens);
+    this.#endIfForcedAreUnknown();
+  }
+
+  /** Lose all holds if any of them may be forced. They are left to expire, because their holders may still work. */
+  #endIfForcedAreUnknown(): void {
+    if (!this.#forced.mayBeIncomplete) return;
+    this.lease.end(
+      `an operator has ended ${wire.FORCED_TOKENS_MAX} or more holds of its session, and the cluster cannot name them all`,
+    );
   }
 
   // Opening and closing
