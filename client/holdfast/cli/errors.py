@@ -50,17 +50,29 @@ def print_error_and_get_exit_code(error: holdfast.HoldfastError) -> int:
 
 @contextlib.contextmanager
 def report_usage_errors_to_journal() -> Iterator[None]:
-    """Shorten click's errors, and print them with their priority if standard error is systemd's journal. Else click prints them."""
+    """Print click's errors with their priority if standard error is systemd's journal. Elsewhere, click prints them."""
     try:
-        yield
+        with _shorten_usage_errors():
+            yield
     except click.ClickException as error:
-        error.message = shorten_lines(error.message)
         if not is_journal(sys.stderr):
             raise
         text = io.StringIO()
         error.show(text)
         write_stderr(text.getvalue().rstrip(), logging.ERROR)
         raise click.exceptions.Exit(error.exit_code) from error
+
+
+@contextlib.contextmanager
+def _shorten_usage_errors() -> Iterator[None]:
+    """Replace a usage error that repeats an oversized argument with a shorter one."""
+    try:
+        yield
+    except click.UsageError as error:
+        message = error.format_message()
+        if (shortened := shorten_lines(message)) == message:
+            raise
+        raise click.UsageError(shortened, error.ctx) from None
 
 
 @contextlib.contextmanager
