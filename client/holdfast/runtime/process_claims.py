@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _OFFSET_BYTES: Final = 7
-"""The length of a claim's position in the file: too long for a collision, and short enough for `off_t`."""
+"""The length of a claim's position in the file: too long for a collision, and short enough for a 64-bit offset."""
 
 
 class _ClaimFile:

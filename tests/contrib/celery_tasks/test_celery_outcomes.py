@@ -118,12 +118,14 @@ def test_task_fails_instead_of_returning_another_payments_result_from_a_shared_k
     assert (payments.body.call_count, payments.published) == (0, [])
 
 
-@both_classes
-@pytest.mark.parametrize("when_held", ["retry", "ignore"])
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [(LockedTask, {}), (LockedTask, {"lock_when_held": "ignore"}), (OnceTask, {})],
+)
 def test_task_fails_without_retry_when_an_earlier_run_left_its_outcome_unknown(
-    payments: Payments, locks: Locks, kind: type, when_held: str
+    payments: Payments, locks: Locks, kind: type, options: dict[str, str]
 ) -> None:
-    payments.define(kind, lock_when_held=when_held, autoretry_for=(Exception,))
+    payments.define(kind, autoretry_for=(Exception,), **options)
     locks.fail_uncleanly(KEY)
     assert payments.deliver() is holdfast.InDoubt
     assert (payments.body.call_count, payments.published) == (0, [])

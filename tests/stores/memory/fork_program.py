@@ -125,6 +125,27 @@ def check_django() -> None:
     assert run_two(lambda: PROJECT_CLIENT.acquire_lock("k")) == ("ran", "ran")
 
 
+def check_starlette() -> None:
+    from starlette.applications import Starlette
+
+    from holdfast.contrib import starlette
+
+    outcomes: list[asyncio.Future[object]] = []
+
+    async def lock_once(client: holdfast.AsyncClient, key: str, *_: object) -> None:
+        outcomes.append(asyncio.ensure_future(client.acquire_lock(key)))
+        await asyncio.Event().wait()
+
+    async def serve() -> None:
+        await lifespan(Starlette()).__aenter__()
+        await asyncio.sleep(0)  # starts the campaign
+        await outcomes[0]
+
+    starlette.lead = lock_once  # type: ignore[attr-defined, assignment]  # a campaign would only log the refusal
+    lifespan = starlette.leader_lifespan("memory://", "leader", lambda _: asyncio.sleep(0))
+    check_one_at_a_time(lambda: asyncio.new_event_loop().run_until_complete(serve()))
+
+
 CHECKS: dict[str, Any] = {
     name.removeprefix("check_"): each
     for name, each in globals().items()

@@ -13,7 +13,9 @@ pytestmark = pytest.mark.slow
 PROGRAM = Path(__file__).with_name("fork_program.py")
 
 
-@pytest.mark.parametrize("check", ["clients", "parent_that_locks", "daemons", "celery", "django"])
+@pytest.mark.parametrize(
+    "check", ["clients", "parent_that_locks", "daemons", "celery", "django", "starlette"]
+)
 def test_second_process_is_refused_and_a_single_one_locks(check: str) -> None:
     command = [sys.executable, str(PROGRAM), check]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)  # noqa: S603 - our own program
