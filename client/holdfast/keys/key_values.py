@@ -115,7 +115,7 @@ def list_parts(value: Any, kind: type, *, only_compared: bool = False) -> list[A
         found += [(each, 0) for each in islice(value, PARTS_MAX)]
     seen = {id(value)}
     for whole, depth in found:
-        whole_kind = type(whole)
+        whole_kind: Any = type(whole)
         if only_compared and whole_kind.__eq__ is object.__eq__:
             continue
         if issubclass(whole_kind, Enum):
