@@ -11,6 +11,7 @@ import {
   Float,
   formatDecimal,
   formatInstant,
+  formatScientific,
   IsoTime,
   isPlainObject,
   listProperties,
@@ -81,11 +82,9 @@ function encodeFloat(value: number): string {
 
 /** The scientific string of the General Decimal Arithmetic, without trailing zeros. */
 function encodeDecimal(value: Decimal): string {
-  const { sign, digits, point } = value.normalize();
+  const { digits, point } = value.normalize();
   if (!digits) return "0";
-  if (point <= digits.length && point > -6) return formatDecimal(value);
-  const fraction = digits.length > 1 ? `.${digits.slice(1)}` : "";
-  return `${sign}${digits[0]}${fraction}E${point > 0 ? "+" : ""}${point - 1}`;
+  return point <= digits.length && point > -6 ? formatDecimal(value) : formatScientific(value);
 }
 
 /** An instant is converted to UTC. Its microseconds bypass `Date`. */

@@ -88,10 +88,18 @@ export function formatDecimal(value: Decimal): string {
   return `${sign}${digits.slice(0, point)}.${digits.slice(point)}`;
 }
 
-/** Write a decimal as `formatDecimal` does, but zero without a sign, so that equal values have one text. */
+/** Write a decimal in the plain form of Python's lock keys: zero has no sign, and a value below a millionth has an exponent. */
 export function formatPlainDecimal(value: Decimal): string {
-  const text = formatDecimal(value);
-  return text === "-0" ? "0" : text;
+  const { digits, point } = value.normalize();
+  if (!digits) return "0";
+  return point > -6 ? formatDecimal(value) : formatScientific(value);
+}
+
+/** Write a decimal other than zero with an exponent, as in `1.5E-7`. */
+export function formatScientific(value: Decimal): string {
+  const { sign, digits, point } = value.normalize();
+  const fraction = digits.length > 1 ? `.${digits.slice(1)}` : "";
+  return `${sign}${digits[0]}${fraction}E${point > 0 ? "+" : ""}${point - 1}`;
 }
 
 /** Write an instant as Python's `isoformat()` does in UTC. */

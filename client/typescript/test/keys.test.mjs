@@ -62,6 +62,16 @@ test("equal arguments share a lock key, and the key of the work stays as it is s
   );
 });
 
+test("a tiny decimal also locks the key that a Python worker locks", async (t) => {
+  const node = await startNode(t);
+  const run = connect(node.url).once("work", () => {}, { lock: "{n}" });
+  for (const text of ["0.000001", "0.00000010", "-15e-8"]) await run({ n: new Decimal(text) });
+  assert.deepEqual(
+    node.received("locks/acquire").map(({ keys }) => keys.slice(1)),
+    [["0.000001"], ["0.0000001", "1E-7"], ["-0.00000015", "-1.5E-7"]],
+  );
+});
+
 test("a decimal with a million inner zeros is refused as a key without a long computation", async (t) => {
   const hf = connect((await startNode(t)).url);
   const before = process.cpuUsage();
