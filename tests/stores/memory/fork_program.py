@@ -130,6 +130,7 @@ def check_starlette() -> None:
 
     from holdfast.contrib import starlette
 
+    running = contextlib.AsyncExitStack()  # until the worker is killed
     outcomes: list[asyncio.Future[object]] = []
 
     async def lock_once(client: holdfast.AsyncClient, key: str, *_: object) -> None:
@@ -137,7 +138,7 @@ def check_starlette() -> None:
         await asyncio.Event().wait()
 
     async def serve() -> None:
-        await lifespan(Starlette()).__aenter__()
+        await running.enter_async_context(lifespan(Starlette()))
         await asyncio.sleep(0)  # starts the campaign
         await outcomes[0]
 
