@@ -100,8 +100,13 @@ def test_successor_that_the_store_has_granted_waits_for_the_release_of_the_lost_
 ):
     """Both threads pass the empty mutex and queue at the store, which grants the second when the first loses its lock."""
     hf, operator = connect(), connect()
-    given_back, plain_release = [], hf.release_lock
-    monkeypatch.setattr(hf, "release_lock", lambda grant: given_back.append(plain_release(grant)))
+    given_back, plain_wait = [], mutex_module._Acquired.wait_for_end
+
+    def note_and_wait(earlier, seconds):
+        given_back.append(True)
+        plain_wait(earlier, seconds)
+
+    monkeypatch.setattr(mutex_module._Acquired, "wait_for_end", note_and_wait)
     mutex = Mutex(hf, key)
     with operator.lock(key):
         first = pool.submit(mutex.acquire, timeout=PATIENCE_SECONDS)

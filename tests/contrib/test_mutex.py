@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 import holdfast
 from holdfast.contrib.mutex import Mutex
 from kit.proxy import Proxy
-from kit.waiting import until
+from kit.waiting import block_until, until
 
 KEY = "reports/daily"
 NUMBERS = itertools.count()
@@ -146,6 +146,28 @@ def test_loss_does_not_hide_the_error_of_the_block(hf):
     with pytest.raises(holdfast.LockLost):
         lose(None)
     assert not mutex.locked()
+
+
+def test_grant_that_the_mutex_cannot_use_keeps_the_checkpoint_and_the_unclean_end(hf, locks):
+    mutex = Mutex(hf, KEY)
+
+    with locks.client() as rival, ThreadPoolExecutor(2) as pool:
+        with rival.lock(KEY):  # so that both threads wait at the store
+            first = pool.submit(mutex.acquire, timeout=50)
+            block_until(lambda: rival.read_lock(KEY).queue_length == 1)
+            second = pool.submit(mutex.acquire, timeout=50)
+            block_until(lambda: rival.read_lock(KEY).queue_length == 2)
+        assert first.result()
+        mutex.grant.checkpoint("row 5000")
+        rival.force_release(KEY, reason="stuck", operator="ops")
+        block_until(lambda: not rival.is_locked(KEY))
+        with pytest.raises(holdfast.LockLost):
+            mutex.release()
+        assert second.result()
+
+    assert mutex.grant.previous_checkpoint.value == "row 5000"
+    assert mutex.grant.previous.ended == "forced"
+    mutex.release()
 
 
 def test_condition_of_the_standard_library_works_on_a_mutex(hf):

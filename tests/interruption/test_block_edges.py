@@ -14,6 +14,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 import holdfast
+from holdfast.contrib.mutex import Mutex
 from interruption.blocking_sweeps import IGNORE_ABANDONED_OBJECTS
 from kit.waiting import block_until
 
@@ -42,6 +43,7 @@ MANAGERS: dict[str, Callable[[holdfast.Client, str], Any]] = {
     "semaphore": lambda hf, key: hf.semaphore(key, 2),
     "transaction": lambda hf, key: hf.lock(key, transaction=Session()),
     "campaign": lambda hf, key: hf.election(key).campaign(),
+    "Mutex": Mutex,
     "locked": lambda hf, key: hf.locked(key)(do_nothing)(),
 }
 
@@ -136,6 +138,13 @@ def test_interrupted_exit_keeps_the_checkpoint_and_leaves_the_lock_usable(
     interrupt_exit(lock)
     with lock as grant:
         assert grant.previous_checkpoint.value == "row 7"
+
+
+def test_interrupted_mutex_can_be_acquired_again(hf: holdfast.Client, key: str) -> None:
+    mutex = Mutex(hf, key)
+    interrupt_exit(mutex)
+    assert mutex.acquire(timeout=50)
+    mutex.release()
 
 
 def test_interrupted_exit_of_an_inner_block_leaves_the_outer_one_held(

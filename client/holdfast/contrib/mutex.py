@@ -4,22 +4,27 @@
 
     time 0   thread A acquires the mutex, and stalls until its lock is lost
     time 1   the store grants the key to thread B. If B went ahead, A's `release()` would free B's lock
-    time 2   so B gives the key back, and asks again once A has released the mutex
+    time 2   so B gives the key back as unused, and asks again once A has released the mutex
+
+A signal handler may raise anywhere, so the mutex's state changes in single steps, under no lock.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import threading
 import time
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, Unpack
 
 from holdfast.blocking import BlockingGrant, BlockingLock, Client
-from holdfast.errors import Deadlock, NotAcquired
+from holdfast.errors import Deadlock, LockLost, NotAcquired
+from holdfast.exits import is_work_failure
+from holdfast.grant import hold_of
 from holdfast.options import HoldKeywords
+from holdfast.runtime.blocks import GuardedBlock
 from holdfast.runtime.clock import BootClock
 from holdfast.wire import Code
 
@@ -29,6 +34,8 @@ WAIT_SECONDS_MAX: Final = 86_400.0
 """The longest wait of one request. It is finite, because the client refuses an endless wait for a key that its thread acquired."""
 CYCLE_PAUSE_SECONDS: Final = 0.2
 """The pause before a request is repeated that a cluster has refused as a deadlock."""
+RECHECK_SECONDS: Final = 1.0
+"""The longest wait for a wake-up, which an interrupted thread may have failed to pass on."""
 
 _REFUSED_OPTIONS: Final = {
     "wait": "pass timeout= to acquire",
@@ -41,45 +48,26 @@ _HELD_CODES: Final = (Code.HELD, Code.WAIT_TIMEOUT)
 """The codes of `NotAcquired` which mean that somebody has the lock, and not that its key is closed."""
 
 
-@dataclass(frozen=True, slots=True)
 class _Acquired:
     """An acquire of a mutex. Each has a lock object of its own, whose release can therefore mean no other."""
 
-    lock: BlockingLock[BlockingGrant]
     grant: BlockingGrant
 
+    def __init__(self, lock: BlockingLock[BlockingGrant]) -> None:
+        self.lock = lock
+        self._unreleased = threading.Lock()
+        self._unreleased.acquire()
 
-class _Slot:
-    """The place for the one unreleased acquire of a mutex."""
+    def wait_for_end(self, seconds: float) -> None:
+        if self._unreleased.acquire(timeout=seconds):
+            self.announce_end()  # to the next waiter
 
-    def __init__(self) -> None:
-        self._changed = threading.Condition()
-        self._acquired: _Acquired | None = None
-
-    def peek(self) -> _Acquired | None:
-        return self._acquired
-
-    def wait_until_empty(self, seconds: float) -> bool:
-        with self._changed:
-            return self._changed.wait_for(lambda: self._acquired is None, seconds)
-
-    def put_if_empty(self, acquired: _Acquired) -> bool:
-        with self._changed:
-            if self._acquired is not None:
-                return False
-            self._acquired = acquired
-            return True
-
-    def take(self) -> _Acquired:
-        with self._changed:
-            acquired, self._acquired = self._acquired, None
-            self._changed.notify_all()
-        if acquired is None:
-            raise RuntimeError("the mutex cannot be released, because it is not acquired")
-        return acquired
+    def announce_end(self) -> None:
+        with contextlib.suppress(RuntimeError):  # it was announced before
+            self._unreleased.release()
 
 
-class Mutex:
+class Mutex(GuardedBlock[_Acquired]):
     """An exclusive lock on one key, with the interface of `threading.Lock`.
 
     Any thread may release it, and the thread that acquired it may wait for it again. Until an acquire is released, the same
@@ -107,18 +95,13 @@ class Mutex:
             raise TypeError("a Mutex blocks its thread, so it needs a client from connect_sync")
         self._client = client
         self._key = key
-        self._slots: dict[int, _Slot] = {}
-
-    @property
-    def _slot(self) -> _Slot:
-        """The slot of this process. A forked child does not inherit its parent's lock, but waits for it at the store."""
-        pid = os.getpid()
-        return self._slots.get(pid) or self._slots.setdefault(pid, _Slot())
+        self._acquired: dict[int, _Acquired] = {}
+        """The unreleased acquire, by process id. A forked child waits for its parent at the store."""
 
     @property
     def grant(self) -> BlockingGrant | None:
         """The grant of the unreleased acquire, with its `fence` and `is_lost`, or None if there is none."""
-        acquired = self._slot.peek()
+        acquired = self._find_use()
         return None if acquired is None else acquired.grant
 
     def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
@@ -153,19 +136,40 @@ class Mutex:
             LockLost: The lock was lost while it was held.
             RuntimeError: The mutex is not acquired.
         """
-        self._slot.take().lock.release()
+        self._exit(None, None, None)
 
     def locked(self) -> bool:
         """Return whether anybody has the lock, in any process. Unless this mutex is acquired, that asks the store."""
-        return self._slot.peek() is not None or self._client.is_locked(self._key)
+        return self._find_use() is not None or self._client.is_locked(self._key)
 
     def __enter__(self) -> BlockingGrant:
         """Wait for the lock without limit, and return its grant."""
         return self._acquire_until(math.inf).grant
 
-    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
+    def _find_use(self) -> _Acquired | None:
+        return self._acquired.get(os.getpid())
+
+    def _end_use(self, use: _Acquired | None, error: BaseException | None) -> None:
         """Release the lock. A loss raises `LockLost`, unless the block has raised another exception."""
-        self._slot.take().lock.__exit__(exc_type, exc, tb)
+        if use is None:
+            raise RuntimeError("the mutex cannot be released, because it is not acquired")
+        self._forget(use)
+        try:
+            use.lock.release(failed=is_work_failure(error))
+        except LockLost:
+            if error is None:
+                raise
+
+    def _finish_use(self, use: _Acquired, error: BaseException | None) -> None:
+        self._forget(use)
+        with contextlib.suppress(RuntimeError, LockLost):  # nothing is left to release
+            use.lock.release(failed=is_work_failure(error))
+
+    def _forget(self, use: _Acquired) -> None:
+        pid = os.getpid()
+        if pid in self._acquired and self._acquired[pid] is use:
+            del self._acquired[pid]
+        use.announce_end()
 
     def _acquire_until(self, deadline: float) -> _Acquired:
         """Acquire the lock by `deadline`, or raise `NotAcquired`.
@@ -188,14 +192,21 @@ class Mutex:
 
     def _try_acquire(self, deadline: float) -> _Acquired | None:
         """Make at most one request to the store. Return None if an earlier acquire of this mutex is not released."""
-        slot = self._slot
-        if not slot.wait_until_empty(_limit_wait(deadline)):
-            return None
-        lock = self._create_lock()
-        acquired = _Acquired(lock, lock.acquire(wait=_limit_wait(deadline)))
-        if slot.put_if_empty(acquired):
-            return acquired
-        self._client.release_lock(acquired.grant)
+        while (earlier := self._find_use()) is not None:
+            if (seconds := _limit_wait(deadline)) <= 0.0:
+                return None
+            earlier.wait_for_end(min(seconds, RECHECK_SECONDS))
+        acquired = _Acquired(self._create_lock())
+        try:
+            acquired.grant = acquired.lock.acquire(wait=_limit_wait(deadline))
+            if self._acquired.setdefault(os.getpid(), acquired) is acquired:
+                return acquired  # no call may follow, because a signal handler could raise in it
+            # An ordinary release would erase the key's checkpoint and its unclean end.
+            hold_of(acquired.grant).outcome = "unused"
+            self._finish_use(acquired, None)
+        except BaseException as error:
+            self._finish_use(acquired, error)
+            raise
         return None
 
 
