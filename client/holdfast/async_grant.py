@@ -16,11 +16,20 @@ from holdfast.grant import Grant, hold_of
 from holdfast.keys.key_twins import is_one_key, select_with_twins
 from holdfast.keys.key_validation import describe_keys, to_key_tuple
 from holdfast.keys.request_checks import check_encodable
+from holdfast.runtime.background import find_running_task
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.mistakes import detect_unawaited_calls
+from holdfast.sessions.callers import find_origin
+from holdfast.sessions.claims import claim_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
+
+def note_completion(grant: Grant) -> None:
+    """Let `complete` stand for the release of the acquire of `grant`, even if it is about to raise `LockLost`."""
+    if (claim := claim_of(hold_of(grant).find_user(grant))) is not None:
+        claim.note_completion(find_origin(find_running_task()))
 
 
 def prepare_completion(
@@ -126,6 +135,7 @@ class AsyncGrant(Grant):
             Unreachable: No node took the request.
             Unsuitable: The store is Redis.
         """
+        note_completion(self)
         retain_ms, keys = prepare_completion(self, result, retain, key)
         await self._hold.session.complete(self._hold, result, retain_ms, keys)
 

@@ -46,6 +46,8 @@ from holdfast.options import (
     shared_keywords,
 )
 from holdfast.runtime import forks
+from holdfast.runtime.background import find_running_task
+from holdfast.runtime.call_sites import find_call_site
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.functions import (
     find_wrapped_context_manager_kind,
@@ -59,8 +61,7 @@ from holdfast.runtime.mistakes import (
     refuse_plain_with,
 )
 from holdfast.sessions import by_key
-from holdfast.sessions.evidence import record_call
-from holdfast.sessions.hold import MANUAL
+from holdfast.sessions.callers import find_origin
 from holdfast.sessions.holds import HoldRegistry
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
@@ -80,7 +81,7 @@ if TYPE_CHECKING:
     from holdfast.payments.function import PaymentKeywords
     from holdfast.payments.outcomes import Outcome, Unknown
     from holdfast.results.reconciliation import Reconciliation
-    from holdfast.sessions.hold import AcquireRecord
+    from holdfast.sessions.claims import Claim
 
 __all__ = ["AsyncClient", "connect"]
 
@@ -604,7 +605,8 @@ class AsyncClient(ClusterCalls):
     ) -> Coroutine[Any, Any, bool]:
         """Acquire a lock without a `with` block. The lock is renewed until `release_lock` is called.
 
-        The lock keeps its client from being garbage-collected. Closing the client releases the lock.
+        After True, call `release_lock` in a `finally`, even if the lock is lost by then. Until that call, this client grants the
+        key to no further `acquire_lock`. Closing the client releases the lock.
 
         Args:
             key: The key to lock.
@@ -612,7 +614,7 @@ class AsyncClient(ClusterCalls):
             max_hold: Seconds after which the lock is lost even if it could be renewed.
 
         Returns:
-            True if the lock was acquired. False if it was unavailable, or the calling task or thread still holds it.
+            True if the lock was acquired. False if it was unavailable, or an earlier call of this client is unreleased.
             False does not mean that the work is done: the holder may have other work, so deliver the message again.
 
         Raises:
@@ -622,17 +624,15 @@ class AsyncClient(ClusterCalls):
         """
         keys, holder = to_key_tuple(key), self._task_holder()
         holds = self._current_core().holds
-        record = record_call(holds.client, keys[0], holder, holds.find_manual_hold(keys[0]))
-        return self._acquire_lock(keys, record, wait, max_hold, holder)
+        claim = by_key.begin_claim(holds, keys, find_origin(find_running_task()), find_call_site())
+        return self._acquire_lock(claim, wait, max_hold, holder)
 
     @begins_when_called
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
         """Release a lock that `acquire_lock` acquired, from any task. This method never raises.
 
-        A task or thread that itself called `acquire_lock` for the key releases only its own hold. A `finally` after a failed
-        acquire therefore cannot release another caller's lock, unless a thread pool runs the two calls on different threads.
-
-        After a lock on the key was lost, a release that could be the stale worker's frees no other worker's lock.
+        A key names the client's one unreleased `acquire_lock` of it, so a worker that has lost its lock frees no other. A caller
+        whose own last `acquire_lock` of the key has failed, or was released by itself, releases nothing by key.
 
         Args:
             key: The grant, or the key as it was passed to `acquire_lock`.
@@ -642,25 +642,24 @@ class AsyncClient(ClusterCalls):
             True if the cluster acknowledged the release. False if the lock was lost or not the caller's, which is logged, or
             if the release is still being retried in the background.
         """
-        holds = self._current_core().holds
-        plan = by_key.plan_release(holds, key, self._task_holder(), failed=failed)
-        return self._release_lock(key, plan)
+        holds, origin = self._current_core().holds, find_origin(find_running_task())
+        return self._release_lock(key, by_key.prepare_release(holds, key, origin, failed=failed))
 
     def grant_of(self, key: str) -> AsyncGrant | None:
-        """Look up the caller's grant from `acquire_lock`, for example to read its fence.
+        """Look up the grant of the client's `acquire_lock` of a key, for example to read its fence.
 
         Call it once, right after `acquire_lock`, and keep the grant: after a loss this method returns None, while a kept
-        grant still has its fence. Pass the grant itself to other tasks or threads, where the same key may refer to a
-        different grant.
+        grant still has its fence.
 
         Args:
             key: The locked key.
 
         Returns:
-            The grant, or None if the caller never acquired the lock, has released it, has lost it, or cannot be told from a
-            worker that has lost it. After a loss, stop this attempt, and deliver the message again.
+            The grant, or None if the lock is released or lost, or the caller's own `acquire_lock` has failed. After a loss, stop
+            this attempt, release the lock, and deliver the message again.
         """
-        grant = by_key.find_own_grant(self._current_core().holds, key, self._task_holder())
+        holds, origin = self._current_core().holds, find_origin(find_running_task())
+        grant = by_key.find_grant(holds, key, origin)
         return cast("AsyncGrant | None", grant)
 
     def report_late_write(self, stale: Stale) -> None:
@@ -718,36 +717,27 @@ class AsyncClient(ClusterCalls):
             store.claim.release()
 
     async def _acquire_lock(
-        self,
-        keys: tuple[str, ...],
-        record: AcquireRecord,
-        wait: Duration | None,
-        max_hold: Duration | None,
-        holder: object,
+        self, claim: Claim, wait: Duration | None, max_hold: Duration | None, holder: object
     ) -> bool:
         options = manual_lock_options(wait, max_hold)
         core = self._current_core()
         core.loop.bind_and_get_task()
         try:
-            hold = await core.acquirer.acquire(keys, options, holder, MANUAL)
+            await core.acquirer.acquire(claim.keys, options, holder, claim)
         except BaseException as error:
-            by_key.note_refusal(core.holds, record, holder)
+            by_key.note_refusal(core.holds, claim)
             if not isinstance(error, NotAcquired):
                 raise
             warn_if_in_doubt(error)
             return False
-        by_key.note_grant(core.holds, hold, record, self)
         return True
 
-    async def _release_lock(self, key: str | Grant, plan: by_key.ReleasePlan) -> bool:
-        if plan.successor is not None:
-            self._current_core()  # as below
-            await plan.successor.release_use(MANUAL)
-        if isinstance(plan.own, str):
-            by_key.log_nothing_released(key, plan.own)
+    async def _release_lock(self, key: str | Grant, use: by_key.Use | str) -> bool:
+        if isinstance(use, str):
+            by_key.log_nothing_released(key, use)
             return False
         self._current_core()  # a new loop resumes the sessions before the hold changes
-        return await plan.own.release_use(plan.own.choose_user_to_end(plan.handle))
+        return await use.hold.release_use(use.user)
 
     def _task_holder(self) -> object:
         """Return the current task as the lock holder, or the thread for a call that is made outside any task."""

@@ -302,6 +302,12 @@ def wrap_hold(grant: Grant, hold: ClientHold) -> None:
     grant.limit = response.limit
 
 
+def copy_grant(grant: Grant, source: Grant) -> None:
+    """Fill in `grant` as a further grant of the lock of `source`, with the keys that this may have borrowed."""
+    for name in Grant.__slots__:
+        setattr(grant, name, getattr(source, name))
+
+
 def detach_from_hold(grant: Grant) -> None:
     """Make `grant` a released one, although its lock stays held for other uses."""
     grant._hold = hold_of(grant).build_released_copy()  # noqa: SLF001 - its fields stay as they are

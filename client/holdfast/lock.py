@@ -7,23 +7,27 @@ and the block raises `LockLost`. Other cancellations pass through unchanged, as 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import weakref
 from contextvars import ContextVar
-from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
 from holdfast.options import Inherited, override_wait
 from holdfast.runtime.background import find_running_task
+from holdfast.runtime.call_sites import CallSite, find_call_site
 from holdfast.runtime.durations import Duration
+from holdfast.runtime.forks import count_forks
 from holdfast.runtime.mistakes import (
     ActsWhenUsed,
     begins_when_called,
     detect_unawaited_calls,
     refuse_plain_with,
 )
-from holdfast.sessions.evidence import find_job_of
-from holdfast.sessions.ownership import is_in_context
+from holdfast.sessions.callers import Origin, find_origin
+from holdfast.sessions.claim_tables import ObjectClaims
+from holdfast.sessions.claims import Claim
+from holdfast.sessions.context_holds import is_in_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -34,11 +38,13 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
 
 
+ENDED_ACQUIRES_MAX: Final = 1_000
+"""The number of completed or forgotten acquires of one lock object for whose `release()` their acquirers may still come."""
 LISTED_ENTRIES_MAX: Final = 256
 _listed: Final[ContextVar[tuple[weakref.ref[LockEntry], ...]]] = ContextVar(
     "holdfast locks", default=()
 )
-"""This context's latest uses of lock objects that may be shared, newest first. A task under `asyncio.shield` inherits them."""
+"""This context's latest blocks of lock objects that may be shared, newest first. A task under `asyncio.shield` inherits them."""
 
 
 class CoreProvider(Protocol):
@@ -52,8 +58,10 @@ class LockEntry:
 
     __slots__ = (
         "__weakref__",
+        "_releases",
         "block_caller",
         "cancelling_before",
+        "claim",
         "driver",
         "has_cancelled",
         "hold",
@@ -68,8 +76,12 @@ class LockEntry:
     task: asyncio.Task[object]
     cancelling_before: int
 
-    def __init__(self, is_block: bool = True) -> None:
-        self.is_block: bool = is_block
+    def __init__(self, claim: Claim | None = None) -> None:
+        """Create the use of a block, or with a `claim` that of a call of `acquire()`."""
+        self.claim: Final = claim
+        self.is_block: Final = claim is None
+        if claim is not None:
+            claim.find_entry, self._releases = weakref.ref(self), itertools.count()
         self.has_cancelled: bool = False
         self.block_caller: object = None
         """The task or thread of a blocking `with`. Its hold forgets the caller if the block releases it early."""
@@ -81,10 +93,9 @@ class LockEntry:
         """False if this entry came from `acquire()`, and the program has released its lock with `release_lock(grant)`."""
         return self.is_block or self in self.hold.users
 
-    @property
-    def is_guessed(self) -> bool:
-        """Whether `release_lock` has ended this use by a shared grant, which may have meant another use."""
-        return self.hold.reentries is not None and self.hold.reentries.is_guessed(self)
+    def reserve(self) -> bool:
+        """Return True to only one of the calls of `release()` that choose this acquire at the same time."""
+        return next(self._releases) == 0
 
     def is_of(self, caller: object) -> bool:
         """Return whether the task or thread `caller` has acquired this use's lock."""
@@ -108,108 +119,110 @@ class SharableLock(ActsWhenUsed):
 
     _entries: dict[LockEntry, None]
     _keys: tuple[str, ...]
-    _refused: weakref.WeakSet[object] | None = None
+    _options: LockOptions
     _prune_at = 0
 
-    def _list_entry(self, is_block: bool) -> LockEntry:
-        """Create a `LockEntry` and record it in the caller's context, so that the release finds it among other callers' entries."""
-        if not is_block and len(self._entries) >= self._prune_at:
-            self._forget_released()
-        return _list_in_context(LockEntry(is_block))
+    def _begin_block(self) -> LockEntry:
+        """Create the use of a block. If the object may be shared, list it in the caller's context, where its exit finds it."""
+        return _list_in_context(LockEntry()) if self._is_used else LockEntry()
 
-    def _find_entry(
-        self, find_caller: Callable[[], object], is_block: bool = True
-    ) -> LockEntry | None:
-        """Return the use that the caller ends: its own innermost one, or else the oldest, which was begun on another thread."""
+    def _find_entry(self, find_caller: Callable[[], object]) -> LockEntry | None:
+        """Return the use that the caller's block ends: its own innermost one, or else the oldest, begun on another thread."""
         # The copy is counted again, because another thread may enter meanwhile.
         if len(self._entries) == 1 and len(entries := [*self._entries]) == 1:
             return entries[0]
         caller = find_caller()
+        if (own := self._find_own_block(caller)) is not None:
+            return own
+        entries = [each for each in list(self._entries) if each.is_open]
+        for entry in reversed(
+            entries
+        ):  # the block may have released its lock, and acquired it again
+            if entry.is_of(caller):
+                return entry
+        entries.sort(key=lambda each: not (each.is_block and is_in_context(each.hold)))
+        return entries[0] if entries else next(iter(list(self._entries)), None)
+
+    def _find_own_block(self, caller: object) -> LockEntry | None:
         for reference in _listed.get():
-            if (
-                (entry := reference())
-                and entry in self._entries
-                and (entry.is_block or not is_block)
-            ):
-                # A blocking acquire may have run in a copy of its caller's context, so an inherited use proves nothing.
-                is_own = entry.hold.record is None or entry.is_of(caller)
-                if is_own and entry.is_open:
-                    return entry
-        entries = list(self._entries)
-        for entry in reversed(entries):
-            is_own = entry.is_of(caller) and entry.is_open
+            # A blocking block may have begun in a copy of its caller's context, so an inherited one proves nothing.
+            entry = reference()
+            if entry in self._entries and (entry.hold.record is None or entry.is_of(caller)):
+                return entry
+        for entry in reversed(list(self._entries)):
+            is_own = entry.is_block and entry.is_of(caller)
             if is_own and (isinstance(caller, asyncio.Task) or is_in_context(entry.hold)):
                 return entry
-        for entry in () if is_block else reversed(entries):
-            if entry.is_of(caller) and entry.is_guessed:
-                return entry
-        for entry in entries:
-            if entry.is_open and is_in_context(entry.hold):
-                return entry
-        return max(entries, key=lambda each: each.is_open, default=None)
+        return None
 
-    def _forget_released(self) -> None:
-        for entry in list(self._entries):
-            if not (entry.is_open or entry.is_guessed):
-                self._entries.pop(entry, None)
+    def _get_claims(self) -> ObjectClaims:
+        """Return the object's claims in this process. Most objects serve only a block, so the table is created on demand."""
+        tables: dict[int, ObjectClaims] = vars(self).setdefault("_claims_by_fork", {})
+        forks, is_exclusive = count_forks(), self._options.mode == "exclusive"
+        return tables.get(forks) or tables.setdefault(
+            forks, ObjectClaims(is_exclusive=is_exclusive)
+        )
+
+    def _begin_acquire(self, origin: Origin, site: CallSite | None) -> LockEntry:
+        """Create the use of a call of `acquire()`."""
+        if len(self._entries) >= self._prune_at:
+            self._forget_ended_acquires()
+        return LockEntry(Claim(self._get_claims(), self._keys, origin, site))
+
+    def _forget_ended_acquires(self) -> None:
+        room = ENDED_ACQUIRES_MAX
+        for entry in reversed(list(self._entries)):
+            if entry.claim is not None and not entry.claim.table.has(entry.claim):
+                room -= entry.is_open
+                if room < 0 or not entry.is_open:
+                    self._entries.pop(entry, None)
         self._prune_at = 2 * len(self._entries)
 
-    def _note_refusal(self, caller: object) -> None:
-        if self._refused is None:
-            self._refused = weakref.WeakSet()
-        self._refused.add(caller)
+    def _note_refusal(self, origin: Origin) -> None:
+        for caller in origin.own:
+            caller.note_failure(self._get_claims().scope, self._keys[:1])
 
-    def _forget_refusal(self, caller: object) -> bool:
-        """Let `caller` release other callers' uses again. Return whether its last acquire had failed."""
-        if self._refused is None or caller not in self._refused:
-            return False
-        self._refused.discard(caller)
-        return True
+    def _prepare_release(self, origin: Origin, caller: object, *, failed: bool) -> LockEntry | None:
+        """Return the use that `release` ends: the caller's own newest acquire, or else a lost one, or else the oldest.
 
-    def _prepare_release(self, caller: object, *, failed: bool) -> LockEntry | None:
-        """Return the use that `release` ends. Raise `RuntimeError` if the acquire of `caller` failed, and the use is another's."""
-        if (entry := self._find_entry(lambda: caller, is_block=False)) is None:
-            return None
-        if caller is not entry.hold.caller and caller in (self._refused or ()):
+        Only if there is none, it is the caller's own block. Raise `RuntimeError` if the caller's acquire failed, and it has no use.
+        """
+        claims = self._get_claims()
+        entry = self._reserve_own_acquire(origin) if claims.has_served(origin) else None
+        is_refused = entry is None and origin.has_no_lock(claims.scope, self._keys[0])
+        if entry is None and not is_refused:
+            entry = self._reserve_other_acquire(claims)
+        entry = entry or self._find_own_block(caller)
+        if entry is None and is_refused:
             raise RuntimeError(
                 "the caller's acquire of this lock object failed, so it has nothing to release"
             )
-        stale = self._find_stale_entry(entry, caller)
-        if stale is not None or (entry.hold.state == "lost" and not entry.is_of(caller)):
-            entry = stale or entry
-            self._report_if_left_held(entry)
-        hold = entry.hold
-        if hold.reentries is not None:
-            if (meant := hold.reentries.take_back_guess(entry)) is not None:
-                hold.enter(entry)  # so that the release goes on as any other
-                hold.leave(meant)
-            if caller is not hold.caller:
-                others = [it for it in list(self._entries) if it is not entry and not it.is_block]
-                hold.reentries.note_release_by_other(others)
-        if failed:
-            hold.mark_failed()
+        entry = entry or self._find_leftover_acquire()
+        if failed and entry is not None and entry.is_open:
+            entry.hold.mark_failed()
         return entry
 
-    def _report_if_left_held(self, stale: LockEntry) -> None:
-        """Have the exclusive locks after `stale` logged if they stay held, because a release may have meant one of them."""
-        for entry in list(self._entries):
-            if entry.hold is not stale.hold and entry.hold.response.mode == "exclusive":
-                entry.hold.schedule_report(is_after_loss=True)
-
-    def _find_stale_entry(self, found: LockEntry, caller: object) -> LockEntry | None:
-        """Return an unreleased use whose lock has ended, if `found` is the caller's only because a pool has reused its thread."""
-        job = find_job_of(found.hold)
-        if job is None or len(self._entries) == 1 or not job.has_left_its_context():
-            return None
-        earlier = takewhile(lambda each: each is not found, list(self._entries))
-        for entry in earlier:
-            if isinstance(caller, asyncio.Task) and not entry.is_of(caller):
-                continue  # the task tells the two apart
-            # The store's grant of an exclusive lock proves the loss before a renewal reports it.
-            is_superseded = found.hold.response.mode == "exclusive" and entry.hold is not found.hold
-            if entry.is_open and (is_superseded or entry.hold.state == "lost"):
+    def _reserve_own_acquire(self, origin: Origin) -> LockEntry | None:
+        for entry in reversed(list(self._entries)):
+            is_own = entry.claim is not None and origin.is_among(entry.claim.acquirers)
+            if is_own and entry.is_open and entry.reserve():
                 return entry
         return None
+
+    def _reserve_other_acquire(self, claims: ObjectClaims) -> LockEntry | None:
+        for claim in claims.list_for_release():
+            entry = claim.find_entry()
+            if isinstance(entry, LockEntry) and entry in self._entries and entry.reserve():
+                if (reentries := entry.hold.reentries) is not None:
+                    others = [it for it in list(self._entries) if it is not entry and it.claim]
+                    reentries.note_release_by_other(others)
+                return entry
+        return None
+
+    def _find_leftover_acquire(self) -> LockEntry | None:
+        """Return an acquire whose release was interrupted, or else one that has ended by its grant or in the parent process."""
+        acquires = [each for each in list(self._entries) if not each.is_block]
+        return max(acquires, key=lambda each: each.hold.is_active and each.is_open, default=None)
 
     if not TYPE_CHECKING:  # a type checker must go on refusing a lock as a decorator
 
@@ -252,7 +265,8 @@ class Lock[G: Grant](SharableLock):
     ) -> Coroutine[Any, Any, G]:
         """Acquire the lock without a block.
 
-        If the lock is lost, the caller is not interrupted: `on_lost` is called and `release` raises `LockLost`.
+        If the lock is lost, the caller is not interrupted: `on_lost` is called and `release` raises `LockLost`. Until that
+        release, an exclusive lock object grants no further `acquire`.
 
         Args:
             wait: Seconds to wait in this call, instead of the lock's `wait`. 0 does not wait, and None waits without limit.
@@ -265,28 +279,28 @@ class Lock[G: Grant](SharableLock):
             ValueError: `wait` is invalid.
         """
         # The caller is noted now, because `asyncio.wait_for` may run the rest in a task of its own.
-        caller, entry = find_running_task(), self._list_entry(is_block=False)
+        caller = find_running_task()
+        origin = find_origin(caller)
+        entry = self._begin_acquire(origin, find_call_site())
         if caller is not None and self._options.is_reader:
             holds = self._client._current_core().holds  # noqa: SLF001 - the client's interface for its locks
             entry.outer_read = holds.find_read_to_enter(self._keys, caller)
-        return self._acquire(caller, entry, wait)
+        return self._acquire(caller, origin, entry, wait)
 
     async def _acquire(
-        self, caller: object, entry: LockEntry, wait: Duration | Inherited | None
+        self, caller: object, origin: Origin, entry: LockEntry, wait: Duration | Inherited | None
     ) -> G:
         task = asyncio.current_task()
         caller = caller or task
         try:
-            _list_in_context(entry)  # this may be another task
             grant = await self.__aenter__(entry, override_wait(self._options, wait))
         except BaseException:
-            self._note_refusal(caller)
+            self._note_refusal(origin)
             raise
         finally:
             entry.outer_read = None
         if caller is not task and entry.hold.holder is task:
             self._client._current_core().holds.give_to_caller(entry.hold, caller)  # noqa: SLF001 - as above
-        self._forget_refusal(caller)
         return grant
 
     @begins_when_called
@@ -300,20 +314,22 @@ class Lock[G: Grant](SharableLock):
             LockLost: The lock was lost while it was held.
             RuntimeError: The lock was not acquired, or the caller's own acquire failed.
         """
-        return self._release(find_running_task(), failed=failed)
+        caller = find_running_task()
+        return self._release(find_origin(caller), caller, failed=failed)
 
-    async def _release(self, caller: object, *, failed: bool) -> None:
-        entry = self._prepare_release(caller or asyncio.current_task(), failed=failed)
+    async def _release(self, origin: Origin, caller: object, *, failed: bool) -> None:
+        entry = self._prepare_release(origin, caller or asyncio.current_task(), failed=failed)
+        if entry is None:
+            raise RuntimeError("the lock was not entered")
         await self.__aexit__(None, None, None, entry)
 
     async def __aenter__(
         self,
         entry: LockEntry | None = None,
         options: LockOptions | None = None,
-        is_block: bool = True,
     ) -> G:
         options = options or self._options
-        entry = entry or (self._list_entry(is_block) if self._is_used else LockEntry(is_block))
+        entry = entry or self._begin_block()
         self._is_used = True
         core = self._client._current_core()  # noqa: SLF001 - the client's interface for its locks
         task = core.loop.bind_and_get_task()
@@ -328,8 +344,6 @@ class Lock[G: Grant](SharableLock):
         try:
             self._entries[entry] = None
             entry.cancelling_before = task.cancelling()
-            if self._refused is not None:
-                self._forget_refusal(task)
             return entry.hold.find_grant(entry)  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
         except BaseException:  # from a signal handler
             self._entries.pop(entry, None)

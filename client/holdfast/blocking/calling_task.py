@@ -5,24 +5,26 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-import math
 import weakref
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.runtime.background import find_running_task
+from holdfast.runtime.call_sites import CallSite, find_call_site
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import FunctionProxy
-from holdfast.sessions.evidence import moments
+from holdfast.sessions.callers import Origin, find_origin
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-_delegating: Final[contextvars.ContextVar[tuple[weakref.ref[asyncio.Task[Any]], int] | None]] = (
-    contextvars.ContextVar("holdfast delegating task", default=None)
+type _Lookup = tuple[weakref.ref[asyncio.Task[Any]], CallSite | None]
+
+_delegating: Final[contextvars.ContextVar[_Lookup | None]] = contextvars.ContextVar(
+    "holdfast delegating task", default=None
 )
-"""The task that has looked up the running method, and the moment at which it did."""
+"""The task that has looked up the running method, and the line in which it did."""
 
 
 def find_calling_task() -> asyncio.Task[Any] | None:
@@ -31,10 +33,16 @@ def find_calling_task() -> asyncio.Task[Any] | None:
     return lookup[0]() if task is None and lookup is not None else task
 
 
-def find_lookup_moment() -> float:
-    """Return the moment at which a task looked up the method that this thread runs for it, or infinity for a direct call."""
+def find_blocking_origin() -> Origin:
+    """Return the callers of the running blocking method."""
     lookup = _delegating.get()
-    return math.inf if lookup is None or find_running_task() else lookup[1]
+    return find_origin(find_running_task(), None if lookup is None else lookup[0]())
+
+
+def find_blocking_call_site() -> CallSite | None:
+    """Return the line that has called the running method. For a pool's thread, that is the line of the task that has sent it."""
+    lookup = _delegating.get()
+    return find_call_site() if lookup is None else lookup[1]
 
 
 def acts_for_task[F: Callable[..., object]](method: F) -> F:
@@ -53,6 +61,6 @@ class _TaskBoundMethod(FunctionProxy):
             return method
         if (task := find_running_task()) is None:
             return MethodType(method, instance)
-        lookup = weakref.ref(task), next(moments)
+        lookup = weakref.ref(task), find_call_site()
         call = functools.partial(call_with_value, _delegating, lookup, method)
         return MethodType(functools.update_wrapper(call, method), instance)

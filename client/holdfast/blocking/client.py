@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
 from holdfast.blocking.callbacks import ThreadedCallback, wrap_threaded_callback
 from holdfast.blocking.calling_task import (
     acts_for_task,
+    find_blocking_call_site,
+    find_blocking_origin,
     find_calling_task,
-    find_lookup_moment,
 )
 from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.blocking.election import BlockingElection
@@ -69,8 +70,6 @@ from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import by_key, holds
-from holdfast.sessions.evidence import record_call, remember_request
-from holdfast.sessions.hold import MANUAL
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
@@ -378,23 +377,17 @@ class Client(BlockingClusterCalls, GuardedBlock["LoopThread"]):
     ) -> bool:
         """Acquire a lock for the calling task or thread, without a `with` block. The lock is renewed until `release_lock`."""
         thread = self._ensure_loop_thread()
-        registry, caller = thread.core.holds, self._find_caller()
-        keys, holder = to_key_tuple(key), self._thread_holder()
-        record = record_call(registry.client, keys[0], caller, registry.find_manual_hold(keys[0]))
-        if caller is not holder:
-            remember_request(registry.client, keys[0], caller)
-            if find_running_task() is None:
-                # A thread of a pool is not blocked by the holds of its earlier calls.
-                holder, record.is_private = ThreadHolderIdentity(), True
-        options = manual_lock_options(wait, max_hold)
-        hold = None
+        registry, keys, holder = thread.core.holds, to_key_tuple(key), self._thread_holder()
+        claim = by_key.begin_claim(
+            registry, keys, find_blocking_origin(), find_blocking_call_site()
+        )
+        if find_running_task() is None and find_calling_task() is not None:
+            # A thread of a pool is not blocked by the holds of its earlier calls.
+            holder = ThreadHolderIdentity(is_private=True)
         try:
-            hold = thread.driver.acquire(keys, options, holder, MANUAL)
-            by_key.note_grant(registry, hold, record, self)
+            thread.driver.acquire(keys, manual_lock_options(wait, max_hold), holder, claim)
         except BaseException as error:
-            if hold is not None:
-                thread.driver.give_back(hold, MANUAL)
-            by_key.note_refusal(registry, record, caller)
+            by_key.note_refusal(registry, claim)
             if not isinstance(error, NotAcquired):
                 raise
             warn_if_in_doubt(error)
@@ -405,30 +398,24 @@ class Client(BlockingClusterCalls, GuardedBlock["LoopThread"]):
     @share_docstring(AsyncClient.release_lock)
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
         """Release a lock that `acquire_lock` acquired, from any thread or signal handler."""
-        thread, caller = self._loop_thread_if_running(), self._find_caller()
-        if thread is None:
+        if (thread := self._loop_thread_if_running()) is None:
             is_child = self._is_child
             reason = by_key.NOT_HELD_AFTER_FORK_MESSAGE if is_child else by_key.NOT_HELD_MESSAGE
             by_key.log_nothing_released(key, reason)
             return False
-        registry = thread.core.holds
-        plan = by_key.plan_release(registry, key, caller, find_lookup_moment(), failed=failed)
-        if plan.successor is not None:
-            thread.driver.release_use(plan.successor, MANUAL)
-        if isinstance(plan.own, str):
-            by_key.log_nothing_released(key, plan.own)
+        use = by_key.prepare_release(thread.core.holds, key, find_blocking_origin(), failed=failed)
+        if isinstance(use, str):
+            by_key.log_nothing_released(key, use)
             return False
-        by_key.note_own_release(registry, plan.own, caller)
-        return thread.driver.release_use(plan.own, plan.own.choose_user_to_end(plan.handle))
+        return thread.driver.release_use(use.hold, use.user)
 
     @acts_for_task
     @share_docstring(AsyncClient.grant_of)
     def grant_of(self, key: str) -> BlockingGrant | None:
-        """Return the grant of a lock that the caller took with `acquire_lock`, for example to read its fencing token."""
+        """Return the grant of the client's `acquire_lock` of a key, for example to read its fencing token."""
         if (thread := self._loop_thread_if_running()) is None:
             return None
-        caller, looked_up_at = self._find_caller(), find_lookup_moment()
-        grant = by_key.find_own_grant(thread.core.holds, key, caller, looked_up_at)
+        grant = by_key.find_grant(thread.core.holds, key, find_blocking_origin())
         return cast("BlockingGrant | None", grant)
 
     @share_docstring(AsyncClient.report_late_write)

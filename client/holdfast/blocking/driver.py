@@ -21,8 +21,8 @@ The calling thread always takes delivery of a grant itself (`sessions/handover.p
 A lock has three parties:
 
     holder   who is blocked by a wait, for the detection of deadlocks: usually the thread (`holders.py`)
-    caller   who owns the lock, for `release_lock`: the task for which the thread calls, or else the thread
-    user     what keeps the lock held: a `with` block, or `MANUAL` for `acquire_lock`; a re-entered lock has several
+    caller   who works under the lock: the task for which the thread calls, or else the thread
+    user     what keeps the lock held: a `with` block, or the `Claim` of `acquire_lock`; a re-entered lock has several
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ from holdfast.results.granted import GrantResponse
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
 from holdfast.runtime.threads import is_serving_calls
-from holdfast.sessions.evidence import add_record
-from holdfast.sessions.hold import MANUAL, ClientHold
+from holdfast.sessions.claims import claim_of
+from holdfast.sessions.context_holds import list_in_context
+from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.pool_jobs import ContextMark
 
 if TYPE_CHECKING:
@@ -150,6 +151,8 @@ class BlockingDriver:
             is_shared = call.options.mode == "shared"
             if is_shared and self._holds.is_nested_reader(call.keys, call.options, call.holder):
                 return False  # a nested reader must not queue
+        if (claim := claim_of(call.user)) is not None and claim.may_have_to_wait():
+            return False
         if tracing.recorder is not None:
             return False  # the loop records the spans
         if not self._requester.admission.is_clear(call.keys):
@@ -182,21 +185,22 @@ class BlockingDriver:
     def _take_delivery(
         self, hold: ClientHold, user: object, thread: ThreadHolderIdentity, job: object
     ) -> bool:
-        """Make a granted lock the caller's. Return False if its session has ended, or the client has closed, since the grant."""
+        """Make a granted lock the caller's. Return False if it has ended, the client has closed, or a claim is in the way."""
         if hold.reentries is None:
             task = find_calling_task()
             hold.caller = task or thread
             hold.is_on_loop_thread = task is not None and task is find_running_task()
             if job is not None:
                 hold.job, hold.context_mark = job, ContextMark()
-            if user is not MANUAL:  # `acquire_lock` has listed its call in the context already
-                hold.record = add_record(self._holds.client)
-                hold.record.hold = hold
+            if not thread.is_private:
+                list_in_context(hold, self._holds.client)
         if snapshots.readers and not hold.is_attempt:
             snapshots.warn_of_old_snapshot(hold)
         if self._thread.is_stopped:
             return False
-        return hold.enter(user) if hold.reentries is None else hold.enter_again(user)
+        is_entered = hold.enter(user) if hold.reentries is None else hold.enter_again(user)
+        claim = claim_of(user)
+        return is_entered and (claim is None or claim.take(hold))
 
     def give_back(self, hold: ClientHold, user: object) -> None:
         """Cancel the acquire, or release the lock, in the background when `user` has done no work under it. Safe to repeat."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast.async_grant import AsyncGrant, prepare_completion, require_string
+from holdfast.async_grant import AsyncGrant, note_completion, prepare_completion, require_string
 from holdfast.grant import Grant
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
@@ -55,6 +55,7 @@ class BlockingGrant(Grant):
         self, result: str, *, retain: Duration, key: str | Sequence[str] | None = None
     ) -> None:
         """Store `result` durably and release the lock. Until the result expires, acquiring the key raises `AlreadyDone`."""
+        note_completion(self)
         self._hold.raise_if_lost()
         self._runner.guard.check_write("grant.complete")
         retain_ms, keys = prepare_completion(self, result, retain, key)

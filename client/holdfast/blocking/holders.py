@@ -27,7 +27,8 @@ from typing import TYPE_CHECKING, cast
 
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity
-from holdfast.sessions.evidence import find_job_of, newest_record
+from holdfast.sessions.context_holds import newest_record
+from holdfast.sessions.pool_jobs import find_job_of
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions
@@ -69,7 +70,7 @@ def _find_outer_holder(
     record = newest_record.get()
     while record is not None:
         hold = record.hold
-        if hold is not None and record.client == client and not record.is_private:
+        if hold is not None and record.client == client:
             holder = cast("ThreadHolderIdentity", hold.holder)
             is_same_thread = holder.thread is thread.thread  # an identity names its real thread
             if is_same_thread and _should_share_holder(hold, options, job):

@@ -8,7 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Never, Protocol
 
-from holdfast.blocking.calling_task import acts_for_task
+from holdfast.blocking.calling_task import (
+    acts_for_task,
+    find_blocking_call_site,
+    find_blocking_origin,
+)
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
 from holdfast.lock import Lock, LockEntry, SharableLock
 from holdfast.options import Inherited, override_wait, refuse_acquire_arguments
@@ -63,18 +67,20 @@ class BlockingLock[G: Grant](SharableLock, GuardedBlock[LockEntry]):
         """Acquire the lock without a `with` block, and return its grant."""
         if refused or refused_keywords:
             refuse_acquire_arguments(refused, refused_keywords)
+        origin = find_blocking_origin()
         try:
             options = override_wait(self._options, wait)
-            return self.__enter__(self._list_entry(is_block=False), options)
+            return self.__enter__(self._begin_acquire(origin, find_blocking_call_site()), options)
         except BaseException:
-            self._note_refusal(self._find_caller())
+            self._note_refusal(origin)
             raise
 
     @acts_for_task
     @share_docstring(Lock.release)
     def release(self, *, failed: bool = False) -> None:
         """Release the lock, from any thread."""
-        self._leave(self._prepare_release(self._find_caller(), failed=failed), None)
+        origin, caller = find_blocking_origin(), self._find_caller()
+        self._leave(self._prepare_release(origin, caller, failed=failed), None)
 
     def _find_caller(self) -> object:
         return self._client._find_caller()  # noqa: SLF001 - the client's interface for its locks
@@ -83,19 +89,11 @@ class BlockingLock[G: Grant](SharableLock, GuardedBlock[LockEntry]):
         self,
         entry: LockEntry | None = None,
         options: LockOptions | None = None,
-        is_block: bool = True,
     ) -> G:
-        entry = entry or (self._list_entry(is_block) if self._is_used else LockEntry(is_block))
+        entry = entry or self._begin_block()
         self._is_used = True
         entry.driver, holder = driver_and_holder(self._client)
-        # Before the acquire, because no call may follow the grant.
-        was_refused = self._refused is not None and self._forget_refusal(self._find_caller())
-        try:
-            entry.hold = entry.driver.acquire(self._keys, options or self._options, holder, entry)
-        except BaseException:
-            if was_refused:
-                self._note_refusal(self._find_caller())
-            raise
+        entry.hold = entry.driver.acquire(self._keys, options or self._options, holder, entry)
         self._entries[entry] = None
         if entry.is_block:
             entry.block_caller = entry.hold.caller

@@ -21,10 +21,9 @@ class BlockingTransactionLock[G: Grant](BlockingLock[G]):
         self,
         entry: LockEntry | None = None,
         options: LockOptions | None = None,
-        is_block: bool = True,
     ) -> G:
         self._is_used = True
-        entry = entry or self._list_entry(is_block)
+        entry = entry or self._begin_block()
         client = cast("keeping.KeepingClient", self._client)
         block = keeping.KeepingBlock(client, options or self._options, is_async=False)
         options = run_flow(block.prepare(self._keys), self._client)

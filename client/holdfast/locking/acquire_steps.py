@@ -66,7 +66,7 @@ class AcquireCall(msgspec.Struct, frozen=True, eq=False):
     holder: object
     """The task or thread that cannot go on while the acquire waits."""
     user: object
-    """What will use the lock: a `with` block, or `MANUAL` for `acquire_lock`. The lock is released when its last user leaves."""
+    """What will use the lock: a `with` block, or the `Claim` of `acquire_lock`. The lock is released when its last user leaves."""
     stop_body: Callable[[], object] | None = None
     """The function that stops the user's code if the lock is lost."""
     started_at: float | None = None

@@ -33,16 +33,17 @@ from msgspec.structs import replace
 from holdfast import tracing, wire
 from holdfast.connection.admission import CONTINUING
 from holdfast.errors import Deadlock, NotAcquired, UnknownOutcome, Unreachable
-from holdfast.grant import detach_from_hold, wrap_hold
+from holdfast.grant import copy_grant, detach_from_hold, hold_of, wrap_hold
 from holdfast.keys.key_twins import TwinnedKeys, list_plain_keys, list_printed_keys
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
+from holdfast.locking.claiming import wait_for_lost_locks
 from holdfast.options import BorrowingOptions, SkippableOptions
 from holdfast.protocol.bodies import ReadLocksBody
 from holdfast.results.parsing import parse_lock_info
 from holdfast.runtime.logs import log
-from holdfast.sessions.hold import MANUAL
-from holdfast.sessions.ownership import is_in_context
+from holdfast.sessions.claims import Claim, claim_of
+from holdfast.sessions.context_holds import is_in_context
 from holdfast.sessions.reentries import Reentries
 from holdfast.sessions.self_waits import can_be_waited_for
 
@@ -108,14 +109,33 @@ class Acquirer:
         A blocking caller passes a `takeover`, and must enter the lock itself.
         """
         call = AcquireCall(keys, options, holder, user, stop_body, None, outer_read)
+        claim = claim_of(user)
         if tracing.recorder is not None:
             work = partial(self._reuse_or_request, call, takeover)
+            if claim is not None:
+                work = partial(self._acquire_with_claim, call, takeover, claim)
             return tracing.recorder.trace_acquire(work, keys, _expects_refusals(call))
+        if claim is not None:
+            return self._acquire_with_claim(call, takeover, claim)
         if options.reentrant or outer_read or self._holds.by_key:  # every lender is in that index
             return self._reuse_or_request(call, takeover)
         if options.mode == "shared" and self._holds.is_holding(holder):  # perhaps a nested reader
             return self._reuse_or_request(call, takeover)
         return AcquireLoop(self.steps, call, takeover).run()
+
+    async def _acquire_with_claim(
+        self, call: AcquireCall, takeover: Takeover | None, claim: Claim
+    ) -> ClientHold:
+        """Acquire for `acquire_lock` or `acquire()`, which a lost lock may hold up. A blocking caller takes the claim itself."""
+        started_at = self._requester.clock.now() if takeover is None else takeover.started_at
+        is_begun = takeover is not None and takeover.request is not None
+        while True:
+            if not is_begun and claim.may_have_to_wait():
+                await wait_for_lost_locks(self.steps, call, claim, started_at)
+                call = replace(call, started_at=started_at)
+            hold = await self._reuse_or_request(call, takeover)
+            if takeover is not None or _take_claim(hold, call, claim):
+                return hold
 
     async def _reuse_or_request(self, call: AcquireCall, takeover: Takeover | None) -> ClientHold:
         if type(call.keys) is TwinnedKeys and call.options.reentrant:
@@ -246,12 +266,27 @@ class Acquirer:
         if held is None:
             return None
         innermost = next(reversed(held.list_running_users()), None)
-        return held if _try_to_enter(held, call, takeover, held.find_grant(innermost)) else None
+        grant = self._build_grant(held, call)
+        if (outer := held.find_grant(innermost)) is not None and hold_of(outer) is held:
+            copy_grant(grant, outer)
+        return held if _try_to_enter(held, call, takeover, grant) else None
 
     def _build_grant(self, hold: ClientHold, call: AcquireCall) -> Grant:
         grant = self.steps.allocate_grant(call.options)
         wrap_hold(grant, hold)
         return grant
+
+
+def _take_claim(hold: ClientHold, call: AcquireCall, claim: Claim) -> bool:
+    """Claim the keys of a lock that the caller has entered. Give the lock back as unused if that fails or is interrupted."""
+    is_taken = False
+    try:
+        is_taken = claim.take(hold)
+    finally:
+        if not is_taken:
+            hold.give_back(call.user)
+            hold.session.clean_up(hold)
+    return is_taken
 
 
 def _try_to_enter(
@@ -285,7 +320,7 @@ def _expects_refusals(call: AcquireCall) -> bool:
     """Return whether the caller treats a busy lock as a normal result, as `acquire_lock` and `on_held="skip"` do."""
     if isinstance(call.options, BorrowingOptions):
         return call.options.is_skippable
-    return call.user is MANUAL or type(call.options) is SkippableOptions
+    return type(call.user) is Claim or type(call.options) is SkippableOptions
 
 
 def _show_borrowed_keys(

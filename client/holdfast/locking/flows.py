@@ -151,7 +151,7 @@ async def _run_under_lock(flow: Flow, grant: Grant) -> Acquire | Release | Finis
             else:
                 outer = running_grant.set(grant)
                 try:
-                    hold.begin_work(hold.innermost_user())
+                    hold.begin_work(hold.find_user(grant))
                     result = step.function(*step.args, **step.kwargs)
                     if inspect.isawaitable(result):
                         result = await result

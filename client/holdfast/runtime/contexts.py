@@ -32,9 +32,11 @@ CONTEXT_LABEL_BYTES_MAX: Final = wire.CONTEXT_BYTES_MAX - NAME_BYTES_MAX
 class ThreadHolderIdentity:
     """The identity of a thread as a lock holder. Unlike a thread id, it is never reused."""
 
-    __slots__ = ("__weakref__", "is_pooled", "is_split", "name", "thread")
+    __slots__ = ("__weakref__", "is_pooled", "is_private", "is_split", "name", "thread")
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_private: bool = False) -> None:
+        self.is_private: bool = is_private
+        """Whether it stands for one call that a pool's thread makes for a task. No later call runs under that lock."""
         self.thread: threading.Thread = threading.current_thread()
         self.name: str = self.thread.name
         self.is_pooled: bool = find_pool_job() is not None

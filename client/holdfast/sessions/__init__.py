@@ -3,8 +3,8 @@
 Begin with `session.py`, which follows a hold from its request to its release. `handover.py` says who owns a grant at each moment,
 `lease_keeper.py` renews the lease, and `pool.py` chooses the session of an acquire.
 
-Two rules say whose lock a hold is. A handle ends only the use for which it was given, and only once (`reentries.py`). Where a call
-by key could come from a stale worker or from its successor, the client takes the safe side (`by_key.py`, `lost_locks.py`).
+No release is a guess. A handle ends only the use for which it was given, and only once (`reentries.py`). A key names the
+client's one unreleased `acquire_lock` of it (`claims.py`), and a guard keeps a caller without a lock from that (`callers.py`).
 
 Mistakes to avoid:
 * Closing a session too early. A close frees all its keys, and tells the next holders that the work was finished. So first send the
@@ -20,5 +20,5 @@ Mistakes to avoid:
   earlier ones in memory. Clear the reference in `ClientHold.drop_references`.
 * Taking the holder of a lock for its caller. The asyncio tasks that use a blocking client wait as one thread, but own their locks
   separately, and a thread of a pool serves many callers in turn. A test of the thread would let one caller free another's lock. Ask
-  `ownership.py` who may release a lock, and who may enter it again.
+  `callers.py` who may release a lock, and `context_holds.py` who may enter it again.
 """

@@ -13,6 +13,7 @@ from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import describe_keys
 from holdfast.runtime.forks import count_forks
+from holdfast.sessions.claims import Claim, claim_of
 from holdfast.sessions.handover import END, Handover
 from holdfast.sessions.reentries import is_block
 
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
     from holdfast.sessions.lease import HoldTimeLimit, Lease
-    from holdfast.sessions.pool_jobs import ContextMark, PoolJob
+    from holdfast.sessions.pool_jobs import ContextMark
     from holdfast.sessions.reentries import Reentries
     from holdfast.table.operations import ReleaseOutcome
     from holdfast.wire import AttemptMark
@@ -33,14 +34,6 @@ type Loss = tuple[LossCode, str]
 """The cause of a lock's loss, and its description."""
 
 LEASE_EXPIRED_MESSAGE: Final = "the lease ran out before a renewal was acknowledged"
-
-
-class _ManualUser:
-    is_block: Final = False
-
-
-MANUAL: Final[object] = _ManualUser()
-"""The sentinel in `ClientHold.users` for a lock that was taken with `acquire_lock` instead of a `with` block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,38 +99,14 @@ class KeptState:
 
 @dataclass(eq=False, repr=False, slots=True)
 class AcquireRecord:
-    """One acquire in the linked list that each `contextvars` context has. `evidence.py` keeps and reads these lists."""
+    """One lock in the linked list that each `contextvars` context has. `context_holds.py` keeps and reads these lists."""
 
     client: int
-    key: str | None
-    """The key of an `acquire_lock` call, or None for a block."""
-    caller: Callable[[], object] | None
-    """A weak reference to the task or thread that has called `acquire_lock`."""
+    hold: ClientHold | None
+    """The lock, while it is held."""
     previous: AcquireRecord | None
     room: int
     """The number of further records after which the list is pruned."""
-    hold: ClientHold | None = None
-    """The lock, while it is held."""
-    end: str | None = None
-    """How the acquire has ended: `refused`, `released`, or the code of the lock's loss."""
-    is_private: bool = False
-    """Whether other tasks disregard this record, because a pool's thread has made the call for one task."""
-    is_release_marker: bool = False
-    """Whether the record stands for no new call, but says that its caller has released its lock on the key."""
-    is_lost: bool = False
-    """Whether `LostLocks` has been told of this call's lock."""
-    is_released: bool = False
-    """Whether `release_lock` was called for this call's lock. The lock may be lost before that release is carried out."""
-    job: PoolJob | None = None
-    """The job of a thread pool that has made the call, while a lost lock of the key makes that matter."""
-
-    def find_caller(self) -> object:
-        """Return the task or thread that has called `acquire_lock`, or None if it has been garbage-collected."""
-        return None if self.caller is None else self.caller()
-
-    def is_by(self, caller: object) -> bool:
-        """Return whether the task or thread `caller` has made this `acquire_lock` call."""
-        return self.caller is not None and self.caller() is caller
 
 
 class HoldSession(Protocol):
@@ -227,7 +196,7 @@ class HoldSession(Protocol):
 class ClientHold(Handover):
     """The client-side state of one acquire by a task or thread (the `holder`), and of the resulting held lock.
 
-    The lock is released when the last of its `users` leaves. A user is a `with` block, an `acquire_lock` call (`MANUAL`), an open
+    The lock is released when the last of its `users` leaves. A user is a `with` block, an `acquire_lock` call (`Claim`), an open
     database transaction (`TransactionUse`), or another `ClientHold` that relies on one of the locked keys.
     """
 
@@ -257,6 +226,7 @@ class ClientHold(Handover):
         "lease",
         "lenders",
         "on_end",
+        "original",
         "outcome",
         "record",
         "reentries",
@@ -286,9 +256,9 @@ class ClientHold(Handover):
         """The task or thread that owns the lock. With a blocking client under asyncio, `holder` is this task's thread.
         After `wait_for(lock.acquire())`, it is the temporary task that has run the acquire."""
         self.record: AcquireRecord | None = None
-        """The entry of the hold in its caller's context. A block of the asynchronous client needs none."""
+        """The entry of the hold in its caller's context. A lock of the asynchronous client needs none."""
         self.context_mark: ContextMark | None = None
-        """The very context of a task's `acquire_lock` call, or of an acquire by a pool's job."""
+        """The very context of an acquire by a pool's job."""
         self.job: object = None
         """The job of a thread pool that has acquired the lock."""
         self.report_at: float | None = None
@@ -313,6 +283,8 @@ class ClientHold(Handover):
         """Whether a task has called the blocking client itself, so that a wait of the holder would stop that task."""
         self.reentries: Reentries | None = None
         """The later uses, once the lock has been entered again."""
+        self.original: ClientHold | None = None
+        """For the released copy of a hold: the hold itself, which other uses have kept."""
         self.is_unclean_on_error: bool = False
         self.outcome: ReleaseOutcome | None = None
         """What the release reports; None is a clean end."""
@@ -332,7 +304,7 @@ class ClientHold(Handover):
     @property
     def is_manual(self) -> bool:
         """Whether the lock was taken with `acquire_lock`, so that `release_lock(key)` can release it."""
-        return MANUAL in self.users
+        return Claim in map(type, list(self.users))
 
     @property
     def is_active(self) -> bool:
@@ -441,6 +413,8 @@ class ClientHold(Handover):
             if self.outcome not in ("no_effect", "unused") and is_work_failure(error):
                 self.mark_failed()
         users.pop(user, None)
+        if (claim := claim_of(user)) is not None:
+            claim.end()
         if self.reentries is not None:
             self._forget_user(self.reentries, user, is_kept=is_kept)
         if self.grant is None:  # the hold has ended under this user
@@ -448,10 +422,10 @@ class ClientHold(Handover):
         return not users and count_forks() == self._forks
 
     def _forget_user(self, reentries: Reentries, user: object, *, is_kept: bool) -> None:
-        """End the grant of a reader that has left others behind, unless its transaction goes on using it (`is_kept`)."""
-        grant, others = reentries.remove(user), list(self.users)
-        is_read = self.response.mode == "shared" and self.remaining() > 0.0
-        if grant is None or is_kept or not (is_read and others):
+        """End the grant of a use that has left others behind, unless its transaction goes on using it (`is_kept`)."""
+        grant = reentries.remove(user)
+        others = list(self.users) if self.response.mode == "shared" else self.list_running_users()
+        if grant is None or is_kept or not (others and self.remaining() > 0.0):
             return
         if self.grant is grant:  # the callbacks need one that is still in use
             self.grant = reentries.find_grant(others[0])
@@ -472,26 +446,11 @@ class ClientHold(Handover):
             return list(self.users) == [user]
         return self.list_running_users() == [user]
 
-    def innermost_user(self, grant: object = None) -> object:
-        """Return the use that a release of `grant` ends, or None: its innermost acquire, or else its innermost block.
-
-        Several uses have one grant only with `reentrant=True`. Without an argument, this is about the grant of the callbacks.
-        """
-        if self.reentries is None:
-            users = list(self.users) if self.kept is None else self.list_running_users()
-        else:
-            users = _select_running(self.reentries.list_users(grant or self.grant))
-            users = [each for each in users if not is_block(each)] or users
-        return users[-1] if users else None
-
-    def choose_user_to_end(self, handle: object) -> object:
-        """Return the use that an explicit release is about to end. `handle` is a grant, or `MANUAL` for a release by key."""
-        if handle is MANUAL:
-            return MANUAL
-        user = self.innermost_user(handle)
-        if self.reentries is not None and user is not None:
-            self.reentries.note_guess(user)
-        return user
+    def find_user(self, grant: object) -> object:
+        """Return the block or acquire that has been given `grant`, or None if that use has ended."""
+        users = list(self.users) if self.reentries is None else self.reentries.list_users(grant)
+        running = _select_running(users)
+        return running[-1] if running else None
 
     async def release_use(self, user: object) -> bool:
         """End the use of `user`. Return True if another use still holds the lock, or the release is acknowledged."""
@@ -503,6 +462,8 @@ class ClientHold(Handover):
         """Undo `enter` for a `user` that ran no code, and give the lock up if no user is left. Call `Session.clean_up` next."""
         self._mark_unused(user)
         self.users.pop(user, None)
+        if (claim := claim_of(user)) is not None:
+            claim.end()
         if self.reentries is not None:
             self._forget_user(self.reentries, user, is_kept=False)
         if not self.users:
@@ -545,7 +506,7 @@ class ClientHold(Handover):
     def build_released_copy(self) -> ClientHold:
         """Return a hold of the same grant that is released already, and that no session knows."""
         copy = ClientHold(self.session, self.lease, self._clock, None)
-        copy.response, copy.token = self.response, self.token
+        copy.response, copy.token, copy.original = self.response, self.token, self
         copy.accept()
         copy.deliver()
         copy.release()
@@ -605,14 +566,10 @@ class ClientHold(Handover):
         """Return the cause for which the session has declared the lock lost, or None."""
         return self._loss[0] if self.state == "lost" else None
 
-    def schedule_report(self, *, is_after_loss: bool = False) -> None:
-        """Have the session log an error if the lock is still held after another TTL.
-
-        After a loss, the error comes within that TTL: a renewal logs it, and the next one follows within half a TTL.
-        """
+    def schedule_report(self) -> None:
+        """Have the session log an error if the lock is still held after another TTL."""
         if self.report_at is None:
-            seconds = self.lease.ttl / 2 if is_after_loss else self.lease.ttl
-            self.report_at = self._clock.now() + seconds
+            self.report_at = self._clock.now() + self.lease.ttl
 
     def find_exceeded_limit(self, now: float) -> Loss | None:
         """Return an error code and message if the lock's `max_hold` or `progress_within` limit has passed at `now`, or None."""

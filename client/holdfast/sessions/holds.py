@@ -4,7 +4,7 @@ A holder or caller is a task or an object that stands for a thread, compared by 
 instead of a `with` block. This module sends no requests; a hold decides whether it is still valid.
 
 Blocking callers add and remove holds while the event loop reads them, without a mutex. So every change can be repeated, and
-every loop runs over a copy. These are only indexes: `ownership.py` decides whose lock it is, and `by_key.py` acts on that.
+every loop runs over a copy. These are only indexes: `claims.py` says which lock a call by key means.
 """
 
 from __future__ import annotations
@@ -15,13 +15,12 @@ import weakref
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.errors import LossCode
 from holdfast.options import AttemptOptions, BorrowingOptions
 from holdfast.runtime.logs import log
-from holdfast.sessions import evidence
-from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.lost_locks import LostLocks
-from holdfast.sessions.ownership import is_in_context
+from holdfast.sessions.claim_tables import KeyClaims
+from holdfast.sessions.claims import claim_of
+from holdfast.sessions.context_holds import is_in_context
+from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.reentries import is_block
 
 if TYPE_CHECKING:
@@ -34,6 +33,8 @@ LOGGED_LOCKS_MAX: Final = 3
 """The maximum number of locks listed in one log message."""
 LOST_LOCKS_PER_LINE: Final = 100
 """The number of lost locks in one log message. None is left out, because each may have had two holders."""
+REFUSED_KEYS_MAX: Final = 1_000
+"""The number of refusals that a client remembers, only to explain in the log why a release has freed nothing."""
 
 _client_ids: Final = itertools.count(1)
 _registries: Final[set[weakref.ref[HoldRegistry]]] = set()
@@ -43,8 +44,8 @@ _registries: Final[set[weakref.ref[HoldRegistry]]] = set()
 class HoldRegistry:
     """The locks that one client holds.
 
-    Most tasks and threads are in one `with` block at a time, so that block's lock is indexed only by its task or thread. This saves
-    a tenth of a lock cycle's CPU time. Locks of nested blocks and of `acquire_lock` calls are also indexed by key.
+    Most tasks and threads have one lock at a time, so that lock is indexed only by its task or thread. This saves a tenth of a
+    lock cycle's CPU time. Their further locks are also indexed by key.
 
     A key can have thousands of shared holds. They have an index of their own, which a further shared call never walks.
     """
@@ -63,9 +64,9 @@ class HoldRegistry:
         self._shared_acquires: dict[tuple[object, str], dict[int, ClientHold]] = {}
         """The shared holds that a call of `acquire()` has used, by `(holder, key)`."""
         self._by_holder: dict[object, dict[int, ClientHold]] = {}
-        self.lost: Final = LostLocks()
-        self.refused_keys: Final[deque[str]] = deque(maxlen=evidence.REFUSALS_MAX)
-        """The key objects of the recent `acquire_lock` calls that were refused."""
+        self.claims: Final = KeyClaims()
+        self.refused_keys: Final[deque[int]] = deque(maxlen=REFUSED_KEYS_MAX)
+        """The hashes of the keys of the recent `acquire_lock` calls that were refused."""
         self._warnings: set[str] = set()
         _registries.add(weakref.ref(self, _registries.discard))
 
@@ -81,12 +82,12 @@ class HoldRegistry:
         return holder in self._first_blocks or holder in self._by_holder
 
     def add(self, hold: ClientHold, user: object) -> None:
-        """Register a newly granted lock. `user` is the block that acquired it, or `MANUAL` for `acquire_lock`. Idempotent."""
+        """Register a newly granted lock. `user` is the block or call that acquired it. Idempotent."""
         if hold in self._holds:
             return
         hold.client = self.find_owner()
         self._holds[hold] = True
-        if user is MANUAL or self._first_blocks.setdefault(hold.holder, hold) is not hold:
+        if self._first_blocks.setdefault(hold.holder, hold) is not hold:
             self._add_to_indexes(hold)
         if hold.response.mode == "shared":
             self.note_user(hold, user)
@@ -127,11 +128,6 @@ class HoldRegistry:
         if not hold.is_active:  # it was lost meanwhile
             self.unregister(hold)
 
-    def count_as_lost(self, hold: ClientHold) -> None:
-        """Expect a release from the worker that has lost `hold`, if that lock is from `acquire_lock`. Idempotent."""
-        if hold.is_manual and hold.record is not None:
-            self.lost.add(hold.record, evidence.find_job_of(hold))
-
     def warn_once(self, message: str, key: str) -> None:
         """Warn of a likely misuse of a key, once per client and message, because a correct program may trigger the warning too."""
         if message not in self._warnings:
@@ -142,26 +138,6 @@ class HoldRegistry:
         """Return the locks that were taken with `acquire_lock` and are still held."""
         return [each for each in list(self._holds) if each.is_manual and each.remaining() > 0.0]
 
-    def find_manual_hold(self, key: str) -> ClientHold | None:
-        """Return the lock on `key` that was taken with `acquire_lock`. If there are two, the older one has expired."""
-        found = list(self.by_key.get(key, {}).values())
-        for hold in reversed(found):
-            if hold.is_manual:
-                return hold
-        for hold in found:
-            if hold.kept is not None and (borrower := _find_manual_borrower(hold, key)):
-                return borrower
-        return None
-
-    def list_earlier_manual_holds(self, hold: ClientHold) -> list[ClientHold]:
-        """Return the locks of `acquire_lock` that were granted before `hold` on any of its keys, and are still registered."""
-        earlier: list[ClientHold] = []
-        for key in hold.response.keys:
-            holds = self.by_key.get(key, {})
-            if len(holds) > 1 and hold in (found := list(holds.values())):
-                earlier += [each for each in found[: found.index(hold)] if each.is_manual]
-        return earlier
-
     def find_any_hold(self, key: str) -> ClientHold | None:
         """Return a lock on `key`, whoever holds it."""
         holds = [*self._first_blocks.copy().values(), *self.by_key.get(key, {}).copy().values()]
@@ -170,9 +146,9 @@ class HoldRegistry:
 
     def unregister(self, hold: ClientHold) -> bool:
         """Unregister a hold and return whether it was registered."""
-        code = hold.find_loss_code()
-        if code is not None and code is not LossCode.CLOSED:
-            self.count_as_lost(hold)  # first, so that a release by key finds one of the two
+        for user in list(hold.users):
+            if (claim := claim_of(user)) is not None:
+                claim.follow_end_of(hold)
         holder = hold.holder
         if self._first_blocks.get(holder) is hold:
             self._first_blocks.pop(holder, None)
@@ -193,7 +169,7 @@ class HoldRegistry:
         if not self._holds.pop(hold, False):
             return False
         if (record := hold.record) is not None:
-            record.hold, record.end = None, code or "released"
+            record.hold = None
         for lender in hold.lenders:
             lender.session.leave_in_background(lender, hold)
         if hold.on_end is not None:
@@ -336,16 +312,6 @@ def list_registries() -> list[HoldRegistry]:
     """Return the hold registries of all clients of this process."""
     found = [each() for each in _registries.copy()]
     return [each for each in found if each is not None]
-
-
-def _find_manual_borrower(lender: ClientHold, key: str) -> ClientHold | None:
-    """Return the lock of an `acquire_lock` call for several keys, which has borrowed its first `key` from `lender`."""
-    for user in list(lender.users):
-        if not (isinstance(user, ClientHold) and user.is_manual):
-            continue
-        if user.record is not None and user.record.key == key:
-            return user
-    return None
 
 
 def _may_reenter(hold: ClientHold, options: LockOptions) -> bool:

@@ -56,7 +56,7 @@ LONG_TRANSACTION_SECONDS: Final = 30.0
 
 RENEWAL_FAILED_MESSAGE: Final = "lease renewal failed, retrying: %s"
 NEVER_RELEASED_MESSAGE: Final = (
-    "%r is still held, after a call that the client could not trace to its holder. If that holder has finished, nobody will "
+    "%r is still held, after a release by a caller without a lock of its own was ignored. If the holder has finished, nobody will "
     "release it. Where a lock crosses threads or tasks, keep `grant = client.acquire_lock(key) and client.grant_of(key)`, and "
     "call `client.release_lock(grant)`"
 )
@@ -325,7 +325,7 @@ async def fail_over_and_back_off(requester: Requester, response: Response, ttl: 
 
 
 def report_unreleased_holds(holds: list[ClientHold], now: float) -> None:
-    """Log an error, once, for each lock that nobody has released in the time since a call could not be traced to its holder."""
+    """Log an error, once, for each lock that nobody has released within a TTL after the guard ignored a release."""
     for hold in holds:
         if hold.report_at is not None and hold.report_at < now:
             hold.report_at = math.inf

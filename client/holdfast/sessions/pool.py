@@ -24,6 +24,7 @@ from holdfast.protocol.decoding import ReceivedLease, decode_response
 from holdfast.runtime.background import BackgroundTasks, find_running_task, start_task
 from holdfast.runtime.logs import log
 from holdfast.sessions import cleanup
+from holdfast.sessions.claims import wake_waiter
 from holdfast.sessions.endpoint_check import EndpointCheck, OpenedSession
 from holdfast.sessions.holds import describe_grants, describe_holder
 from holdfast.sessions.lease import Lease
@@ -64,6 +65,8 @@ class SessionPool:
         """The unfinished openings, each with the number of calls that wait for it."""
         self._open: dict[Session, None] = {}
         self.is_closed: bool = False
+        self.waiters: Final[dict[asyncio.Future[None], None]] = {}
+        """The calls that wait in the client for the release of a lost lock, to be woken when it closes."""
         self.has_failed: bool = False
         """Whether an exception is closing the client."""
         self.closing_thread: threading.Thread | None = None
@@ -402,6 +405,8 @@ class SessionPool:
             self.is_closed = True
             self._shared = None
             self._requester.admission.fail_all(partial(ClientClosed, "the client was closed"))
+            for waiter in self.waiters:
+                wake_waiter(waiter)
             self._ending = start_task(self._close_all(), "close")
         return self._ending
 

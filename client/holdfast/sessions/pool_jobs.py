@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextvars
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from holdfast.runtime.contexts import find_pool_job
+
+if TYPE_CHECKING:
+    from holdfast.sessions.hold import ClientHold
 
 _probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
 """A variable that is set only for its token, which the same context accepts, and none of its copies."""
@@ -44,7 +47,7 @@ class PoolJob(NamedTuple):
         return self.context.is_current() and find_pool_job() is not self.identity
 
 
-def find_running_job() -> PoolJob | None:
-    """Return the job of a thread pool that runs the current code, or None."""
-    identity = find_pool_job()
-    return None if identity is None else PoolJob(identity, ContextMark())
+def find_job_of(hold: ClientHold) -> PoolJob | None:
+    """Return the job of a thread pool that has acquired `hold`, or None."""
+    identity, context = hold.job, hold.context_mark
+    return None if identity is None or context is None else PoolJob(identity, context)

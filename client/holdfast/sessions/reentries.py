@@ -1,11 +1,6 @@
-"""The later uses of a hold that has been entered again, and which of them each grant may end.
+"""The later uses of a hold that has been entered again: by a nested reader, with `reentrant=True`, or by a transaction's call.
 
-A grant ends only a use to which it was given:
-
-    the later use                              its grant
-    a nested reader                            its own, which counts as released as soon as that use has ended
-    a call that borrows from a transaction     its own
-    a lock with `reentrant=True`               that of the use around it
+Each use has a grant of its own, which ends only that use, and counts as released from then on.
 
 A nested reader passes a waiting writer, so readers must not be able to hand a hold on for ever:
 
@@ -25,9 +20,6 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-GUESSES_MAX: Final = 256
-"""The number of guesses that can be taken back. A loop under one outer lock may release each inner use by the shared grant."""
-
 
 def is_block(user: object) -> bool:
     """Return whether the use of `user` ends by itself, rather than by a call of `release` or `release_lock`."""
@@ -40,7 +32,6 @@ class Reentries:
     __slots__ = (
         "_admitting_blocks",
         "_first_grant",
-        "_guessed",
         "_is_passed_on",
         "_users",
         "detach_grant",
@@ -57,8 +48,6 @@ class Reentries:
         self._users = users
         self._first_grant = first_grant
         self._admitting_blocks: set[object] = set()
-        self._guessed: dict[object, object] = {}
-        """The users that a shared grant has ended while it may have meant another one, oldest first."""
         self._is_passed_on = False
 
     def add(self, user: object, grant: object) -> None:
@@ -68,31 +57,28 @@ class Reentries:
         self.grants[user] = grant
 
     def remove(self, user: object) -> object:
-        """Forget a `user` that has left the hold. Return its grant if no other user has that one, and otherwise None."""
+        """Forget a `user` that has left the hold. Return its grant, unless a transaction or the first user still has that one."""
         self._admitting_blocks.discard(user)
-        grant = self.grants.pop(user, self._first_grant)
-        return None if self.list_users(grant) else grant
+        if (grant := self.grants.pop(user, None)) is not None:
+            return grant
+        return None if self.list_users(self._first_grant) else self._first_grant
 
     def clear(self) -> None:
         """Let go of all later users and all grants, because the hold has ended."""
         self._first_grant = None
         self.grants.clear()
         self._admitting_blocks.clear()
-        self._guessed.clear()
 
     def find_grant(self, user: object) -> object:
         """Return the grant that `user` has been given."""
         return self.grants.get(user, self._first_grant)
 
     def list_users(self, grant: object) -> list[object]:
-        """Return the users that have `grant`, with the later ones last and in the order in which they have entered."""
+        """Return the users that have `grant`. A transaction that keeps the hold has the first one."""
         grants, users = self.grants.copy(), self._users
         first = set(users).difference(grants) if grant is self._first_grant else ()
         later = [user for user, given in grants.items() if given is grant and user in users]
         return [*first, *later]
-
-    def _list_acquires(self, grant: object) -> list[object]:
-        return [each for each in self.list_users(grant) if not is_block(each)]
 
     # -- nested readers
 
@@ -113,32 +99,3 @@ class Reentries:
     def _is_first_use_open(self) -> bool:
         """Return whether the first user is still there, or a transaction keeps the hold."""
         return not self._is_passed_on and bool(set(self._users).difference(self.grants))
-
-    # -- uses that share a grant
-
-    def note_guess(self, user: object) -> None:
-        """Record that `release_lock(grant)` is about to end `user`, if other acquires have that grant too."""
-        grant = self.find_grant(user)
-        others = [each for each in self._list_acquires(grant) if each is not user]
-        if others:
-            self._guessed[user] = grant
-            for oldest in list(self._guessed)[:-GUESSES_MAX]:
-                self._guessed.pop(oldest, None)
-
-    def is_guessed(self, user: object) -> bool:
-        """Return whether `user` was ended by a guess that can still be taken back."""
-        return user in self._guessed
-
-    def take_back_guess(self, user: object) -> object:
-        """Return the acquire to end in place of `user`, which a guess has ended before its own release came. Or return None.
-
-        time 0  `outer.acquire()` and `inner.acquire()` return one grant
-        time 1  `release_lock(grant)` means the outer acquire, but ends the inner one
-        time 2  `inner.release()` finds its use ended; unless it ends the outer one, the key stays held
-        """
-        grant = self._guessed.pop(user, None)
-        if grant is None or not (others := self._list_acquires(grant)):
-            return None
-        self.note_guess(others[-1])
-        self.grants[user] = grant
-        return others[-1]

@@ -21,8 +21,8 @@ from holdfast.keys.key_validation import describe_keys
 from holdfast.options import AttemptOptions
 from holdfast.results.locks import Holder
 from holdfast.runtime.logs import log
+from holdfast.sessions.context_holds import is_in_context
 from holdfast.sessions.holds import describe_holder
-from holdfast.sessions.ownership import is_in_context
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions

@@ -583,10 +583,7 @@ class Session:
         self._finish_and_untrack(hold)
 
     def _revoke(self, hold: ClientHold, code: LossCode, reason: str) -> bool:
-        """Mark a lock as lost. If the application held it, stop the `with` block, run the `on_lost` callbacks and return True.
-
-        The hold is unregistered at once, because its holder may reacquire the key and then release the new hold by key.
-        """
+        """Mark a lock as lost. If the application held it, stop the `with` block, run the `on_lost` callbacks and return True."""
         if not hold.lose(code, reason):
             return False
         self._registry.unregister(hold)

@@ -31,8 +31,8 @@ from holdfast.locking.flows import Release
 from holdfast.options import BorrowingOptions, SkippableOptions, option_values
 from holdfast.runtime.contexts import find_pool_job
 from holdfast.runtime.logs import log
+from holdfast.sessions.context_holds import is_in_context
 from holdfast.sessions.hold import TransactionUse
-from holdfast.sessions.ownership import is_in_context
 from holdfast.transactions.frameworks import CommitClient, is_store_file, load_frameworks
 
 if TYPE_CHECKING:

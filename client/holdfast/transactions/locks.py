@@ -31,10 +31,9 @@ class TransactionLock[G: Grant](Lock[G]):
         self,
         entry: LockEntry | None = None,
         options: LockOptions | None = None,
-        is_block: bool = True,
     ) -> G:
         self._is_used = True
-        entry = entry or self._list_entry(is_block)
+        entry = entry or self._begin_block()
         if self._options.transaction is True:
             await keeping.refuse_django_transaction()
         client = cast("keeping.KeepingClient", self._client)

@@ -1,0 +1,182 @@
+"""The tables that enforce the rule of `claims.py`: one for each client, and one for each lock object that is acquired."""
+
+from __future__ import annotations
+
+import abc
+import itertools
+import weakref
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final, override
+
+from holdfast.keys.key_validation import describe_keys
+from holdfast.runtime.logs import log
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from holdfast.sessions.callers import Caller, Origin
+    from holdfast.sessions.claims import Claim
+
+LOST_CLAIMS_MAX: Final = 100_000
+"""The number of lost locks that a table remembers. A program may let all its locks run out, and never release one."""
+FORGOTTEN_CLAIMS_PER_LINE: Final = 10_000
+"""The number of lost locks beyond that limit for which one error is logged."""
+
+FORGOTTEN_MESSAGE: Final = (
+    "more than %d lost locks were never released, so the client forgets the oldest, now that of %s, from %s. A late release of "
+    "a forgotten lock can free its successor's; release every lock in a `finally`"
+)
+
+_scopes: Final = itertools.count(1)
+
+
+class ClaimTable(abc.ABC):
+    """The claims that exclude each other. Only the lost ones are limited, because the store limits the others."""
+
+    release_name: str
+    """The call that ends a claim, for messages."""
+
+    def __init__(self) -> None:
+        self.scope: Final = next(_scopes)
+        """The number under which a `Caller` remembers its calls to this table."""
+        self._lost: OrderedDict[Claim, None] = OrderedDict()
+        self._forgotten_count = 0
+
+    @abc.abstractmethod
+    def add(self, claim: Claim) -> Claim | None:
+        """Add `claim`. If another one is in its way, return that; `claim` must then be removed."""
+
+    @abc.abstractmethod
+    def has(self, claim: Claim) -> bool:
+        """Return whether `claim` has been added, and not removed."""
+
+    @abc.abstractmethod
+    def find_lost_obstacle(self, claim: Claim) -> Claim | None:
+        """Return a claim that is in the way of `claim`, and whose lock is known to be lost."""
+
+    @abc.abstractmethod
+    def note_release(self, claim: Claim, callers: Iterable[Caller]) -> None:
+        """Tell the guard that `callers` have released `claim`, which is their own."""
+
+    def remove(self, claim: Claim) -> None:
+        """Remove `claim`, if it is there."""
+        self._lost.pop(claim, None)
+
+    def add_lost(self, claim: Claim) -> None:
+        """Record that the lock of `claim` is lost. Beyond the limit, end the oldest such claim."""
+        self._lost[claim] = None
+        if len(self._lost) <= LOST_CLAIMS_MAX:
+            return
+        oldest, _ = self._lost.popitem(last=False)
+        oldest.end()
+        if self._forgotten_count % FORGOTTEN_CLAIMS_PER_LINE == 0:
+            keys = describe_keys(oldest.keys)
+            log.error(FORGOTTEN_MESSAGE, LOST_CLAIMS_MAX, keys, oldest.describe_acquire())
+        self._forgotten_count += 1
+
+
+class KeyClaims(ClaimTable):
+    """The unreleased `acquire_lock` calls of one client in one process. Each occupies all its keys."""
+
+    release_name = "release_lock"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._by_key: dict[str, Claim] = {}
+        self._keys_to_free: dict[Claim, Iterator[str]] = {}
+
+    def find(self, key: str) -> Claim | None:
+        """Return the claim that occupies `key`, or None."""
+        claim = self._by_key.get(key)
+        return claim if claim in self._keys_to_free else None
+
+    @override
+    def add(self, claim: Claim) -> Claim | None:
+        for key in claim.keys:
+            if (occupant := self._by_key.setdefault(key, claim)) is not claim:
+                return occupant
+        self._keys_to_free[claim] = iter(claim.keys)
+        return None
+
+    @override
+    def has(self, claim: Claim) -> bool:
+        return self._by_key.get(claim.keys[0]) is claim
+
+    @override
+    def find_lost_obstacle(self, claim: Claim) -> Claim | None:
+        for key in claim.keys:
+            if (occupant := self._by_key.get(key)) is not None and occupant.is_lost:
+                return occupant
+        return None
+
+    @override
+    def note_release(self, claim: Claim, callers: Iterable[Caller]) -> None:
+        for caller in callers:
+            caller.note_release(self.scope, claim.keys)
+
+    @override
+    def remove(self, claim: Claim) -> None:
+        """Free the keys of `claim`.
+
+        Two threads may release one claim, and the slower one must not free a key that a later claim has taken meanwhile. So they
+        share an iterator, which `map` empties in one step. Only its own caller sees a claim that has not got all its keys.
+        """
+        keys: Iterable[str] | None = self._keys_to_free.get(claim)
+        if keys is None:
+            keys = [key for key in claim.keys if self._by_key.get(key) is claim]
+        list(map(self._by_key.pop, keys))
+        self._keys_to_free.pop(claim, None)
+        super().remove(claim)
+
+
+class ObjectClaims(ClaimTable):
+    """The unreleased `acquire()` calls of one lock object in one process, oldest first.
+
+    Those of an exclusive lock all use one hold: a reentrant call may enter the live lock. Readers and permits exclude nobody.
+    """
+
+    release_name = "release() of that lock object"
+
+    def __init__(self, *, is_exclusive: bool) -> None:
+        super().__init__()
+        self._is_exclusive = is_exclusive
+        self._open: dict[Claim, None] = {}
+        self._acquirers: weakref.WeakSet[Caller] = weakref.WeakSet()
+
+    def has_served(self, origin: Origin) -> bool:
+        """Return whether a caller of `origin` has ever acquired the object. Only then can it have a use of its own."""
+        return any([each in self._acquirers for each in origin.own + origin.earlier])  # noqa: C419 - a generator can swallow Ctrl-C
+
+    def list_for_release(self) -> list[Claim]:
+        """Return the claims in the order in which a caller without one of its own ends them: the lost ones, and then all."""
+        return [*self._lost, *self._open]
+
+    @override
+    def add(self, claim: Claim) -> Claim | None:
+        self._open[claim] = None
+        self._acquirers.update(claim.acquirers)
+        oldest = self._find_oldest()
+        return None if oldest is None or oldest.token == claim.token else oldest
+
+    @override
+    def has(self, claim: Claim) -> bool:
+        return claim in self._open
+
+    @override
+    def find_lost_obstacle(self, claim: Claim) -> Claim | None:
+        oldest = self._find_oldest()
+        return oldest if oldest is not None and oldest.is_lost else None
+
+    def _find_oldest(self) -> Claim | None:
+        """Return the oldest claim if it can be in another's way."""
+        claims = list(self._open) if self._is_exclusive else []
+        return claims[0] if claims else None
+
+    @override
+    def note_release(self, claim: Claim, callers: Iterable[Caller]) -> None:
+        """Do nothing: as with `threading.Lock`, a caller that has released the object may release another caller's use."""
+
+    @override
+    def remove(self, claim: Claim) -> None:
+        self._open.pop(claim, None)
+        super().remove(claim)

@@ -1,0 +1,165 @@
+"""The rule that gives a release without a handle only one possible subject.
+
+**A client has at most one unreleased `acquire_lock` of a key, and an exclusive lock object at most one unreleased `acquire()`.**
+Such a call has a *claim*, which lasts from the delivery of its grant until its release or completion, even if its lock is lost:
+
+    time 0  worker A acquires k, stalls, and loses its lock
+    time 1  the store grants k to worker B of the same client; if B went ahead, A's `release_lock(k)` would free B's lock
+    time 2  B finds A's claim, gives its grant back as unused, and waits in the client (`locking/claiming.py`)
+    time 3  A releases k, which frees nothing but ends its claim; B asks the store again
+
+The client may learn of the loss only after time 1, so the claim is taken when the grant is delivered, and not before the request.
+
+A signal handler may release a lock, so nothing here has a mutex. Each change is one atomic step, and can be repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from typing import TYPE_CHECKING, Final
+
+from holdfast.errors import LossCode
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+    from holdfast.runtime.call_sites import CallSite
+    from holdfast.sessions.callers import Origin
+    from holdfast.sessions.claim_tables import ClaimTable
+    from holdfast.sessions.hold import ClientHold
+
+CLOSED_CLIENTS: Final = 0
+"""The scope in which a caller remembers the keys of its locks that the closing of a client has ended."""
+
+
+class Claim:
+    """One call of `acquire_lock`, or of a lock object's `acquire`. For `acquire_lock`, it is also the user of the hold."""
+
+    __slots__ = (
+        "_ends_with_loss",
+        "_logged_at",
+        "acquirers",
+        "find_entry",
+        "hold",
+        "is_lost",
+        "keys",
+        "loop_thread",
+        "site",
+        "surplus",
+        "table",
+        "token",
+        "waiters",
+    )
+
+    is_block: Final = False
+    find_entry: Callable[[], object]
+    """For a lock object: a weak reference to the `LockEntry` that uses the hold."""
+
+    def __init__(
+        self, table: ClaimTable, keys: tuple[str, ...], origin: Origin, site: CallSite | None
+    ) -> None:
+        self.table: Final = table
+        self.keys: Final = keys
+        self.acquirers: Final = origin.own
+        self.site: Final = site
+        self.hold: ClientHold | None = None
+        """The lock, while it is held. A lost one is dropped, because it refers to its caller's task and context."""
+        self.token: int = 0
+        self.is_lost: bool = False
+        self._ends_with_loss: bool = False
+        """Whether the acquirer has called `complete`, which stands for its release."""
+        self.loop_thread: object = None
+        """The thread whose event loop runs the acquirer, if that has called the blocking client."""
+        self.surplus: tuple[ClientHold, Claim] | None = None
+        """Until the next try: the grant that this call has given back, and the claim that was in its way."""
+        self.waiters: Final[dict[asyncio.Future[None], None]] = {}
+        self._logged_at = -math.inf
+
+    @property
+    def claim(self) -> Claim:
+        """This claim, under the name by which `claim_of` reads that of any user."""
+        return self
+
+    def may_have_to_wait(self) -> bool:
+        """Return whether this call has met another claim, or one whose lock is lost is in its way."""
+        return self.surplus is not None or self.table.find_lost_obstacle(self) is not None
+
+    def take(self, hold: ClientHold) -> bool:
+        """Claim the keys for `hold`, which the user has just entered. Return False if the lock must be given back."""
+        self.token = hold.token
+        self.loop_thread = hold.holder if hold.is_on_loop_thread else None
+        if (obstacle := self.table.add(self)) is not None:
+            self.surplus = hold, obstacle
+            return False
+        self.hold = hold
+        for caller in self.acquirers:
+            caller.note_grant(self.table.scope, self.keys)
+        return hold.is_active  # a loss before now has not reached this claim
+
+    def end(self) -> None:
+        """Free the keys for the next claim, and wake the calls that wait for them."""
+        self.hold, self.is_lost = None, False
+        self.table.remove(self)
+        for waiter in list(self.waiters):
+            with contextlib.suppress(RuntimeError):  # its event loop has closed
+                waiter.get_loop().call_soon_threadsafe(wake_waiter, waiter)
+
+    def follow_end_of(self, hold: ClientHold) -> None:
+        """Follow a lock that has ended although its user has not left: by a completion, a loss, or the closing of its client."""
+        if self.hold is not hold:
+            return
+        code = hold.find_loss_code()
+        if code is LossCode.CLOSED:
+            for caller in self.acquirers:
+                caller.note_release(CLOSED_CLIENTS, self.keys)
+        if code in (None, LossCode.CLOSED) or self._ends_with_loss:
+            self._end_for_acquirer()
+            return
+        self.is_lost = True  # first, so that a release by key finds one of the two
+        self.table.add_lost(self)
+        self.hold = None
+        if self._ends_with_loss or not self.table.has(self):  # another thread has acted meanwhile
+            self.end()
+
+    def note_completion(self, origin: Origin) -> None:
+        """Let a `complete` stand for the release even if the lock is lost.
+
+        That is only safe for the acquirer. Another worker's `finally: release_lock(key)` would pass the guard.
+        """
+        self._ends_with_loss = self._ends_with_loss or origin.is_among(self.acquirers)
+        if self._ends_with_loss and self.is_lost:
+            self._end_for_acquirer()
+
+    def note_release(self, origin: Origin) -> None:
+        """Tell the guard if the release that is about to end this claim comes from its acquirer."""
+        if origin.is_among(self.acquirers):
+            self.table.note_release(self, origin.own)
+
+    def _end_for_acquirer(self) -> None:
+        self.table.note_release(self, self.acquirers)
+        self.end()
+
+    def is_due_for_log(self, now: float, interval: float) -> bool:
+        """Return True at most once per `interval`, so that the calls that this claim holds up share one line of the log."""
+        is_due = now >= self._logged_at + interval
+        if is_due:
+            self._logged_at = now
+        return is_due
+
+    def describe_acquire(self) -> str:
+        """Return who has made the call and where, for a log message."""
+        name = self.acquirers[-1].name
+        return name if self.site is None else f"{name} at {self.site.file}:{self.site.line}"
+
+
+def claim_of(user: object) -> Claim | None:
+    """Return the claim of a hold's user, or None for a block or a transaction."""
+    return getattr(user, "claim", None)
+
+
+def wake_waiter(waiter: asyncio.Future[None]) -> None:
+    """End the wait of a call for another call's claim. Call this on the waiter's event loop."""
+    if not waiter.done():
+        waiter.set_result(None)
