@@ -8,6 +8,7 @@ import inspect
 import itertools
 import sys
 import weakref
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -191,6 +192,19 @@ def test_stored_exit_can_be_called_repeatedly(hf: holdfast.Client, key: str) -> 
         lock.__enter__()
         leave(None, None, None)
         assert not hf.is_locked(key)
+
+
+@pytest.mark.parametrize("kind", MANAGERS)
+def test_exit_that_is_wrapped_in_a_partial_ends_the_block(
+    hf: holdfast.Client, key: str, kind: str
+) -> None:
+    """Starlette's `run_in_threadpool` wraps its function in this way."""
+    manager = MANAGERS[kind](hf, key)
+    manager.__enter__()
+    leave = partial(manager.__exit__, None, None, None)
+    assert hf.is_locked(key)
+    leave()
+    block_until(lambda: not hf.is_locked(key))
 
 
 def test_block_leaves_no_cycle_that_keeps_its_lock_object(hf: holdfast.Client, key: str) -> None:

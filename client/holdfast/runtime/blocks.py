@@ -19,24 +19,30 @@ import contextlib
 import functools
 import weakref
 from functools import partial
+from itertools import repeat, starmap
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
 
-class _ExitCall(partial[Any]):
-    """The `__exit__` of one `with` statement. As a `partial`, it returns the function to which the call goes."""
+class _ExitCall(starmap):  # type: ignore[type-arg]  # generic only for the type checker
+    """The `__exit__` of one `with` statement. As an iterator, it yields the function to which each call goes.
 
-    __slots__ = ("watch",)  # cleared before the `partial`, so a dropped instance reports nothing
+    It cannot be a `partial`, because `partial(lock.__exit__, ...)` would take it apart.
+    """
 
+    # The slots are cleared before the iterator, so a dropped instance reports nothing.
+    __slots__ = ("__weakref__", "method", "watch")
+
+    method: object
     watch: object
 
-    __call__ = property(partial.__call__)
+    __call__ = property(next)
 
     def __getattribute__(self, name: str) -> object:
         """Pass for the plain method. A debugger that looked up `__call__` here would otherwise end the block."""
-        return getattr(super().__getattribute__("args")[-1], name)
+        return getattr(super().__getattribute__("method"), name)
 
 
 class _ExitDescriptor:
@@ -44,7 +50,9 @@ class _ExitDescriptor:
         if block is None:  # as for `ExitStack`
             return owner._exit  # noqa: SLF001 - the descriptor is part of `GuardedBlock`
         first: dict[None, object] = {}
-        call = _ExitCall(first.pop, None, block._exit)  # noqa: SLF001 - a second call gets the plain method
+        method = block._exit  # noqa: SLF001 - as above
+        call = _ExitCall(first.pop, repeat((None, method)))  # a second call gets the plain method
+        call.method = method
         first[None] = watched = partial(block._exit_watched, weakref.proxy(call))  # noqa: SLF001 - as above
         call.watch = weakref.ref(watched, block._finish_skipped_exit)  # noqa: SLF001 - as above
         return call
