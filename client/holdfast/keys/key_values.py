@@ -137,9 +137,12 @@ def list_parts(value: Any, kind: type, *, only_compared: bool = False) -> list[A
 
 
 def is_shown(part: object, text: str) -> bool:
-    """Return whether `str(part)` or `repr(part)` appears in `text` as a whole word."""
+    """Return whether `str(part)` or `repr(part)` appears in `text` as a whole word. "10.0.0.1" does not show 0.0."""
     try:
         forms = {str(part), repr(part)} - {""}
     except Exception:  # noqa: BLE001 - the whole could be printed, so it does not print this part
         return False
-    return any(re.search(rf"(?<![^\W_]){re.escape(each)}(?![^\W_])", text) for each in forms)
+    before, after = r"(?<![^\W_])", r"(?![^\W_])"
+    if issubclass(type(part), Number):
+        before, after = rf"{before}(?<!\d\.)", rf"{after}(?!\.\d)"
+    return any(re.search(before + re.escape(each) + after, text) for each in forms)

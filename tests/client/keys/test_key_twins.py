@@ -66,6 +66,15 @@ class Price:
     cost: Any = field(default=None, repr=False)
 
 
+@dataclass
+class Host:
+    name: str
+    load: float
+
+    def __str__(self):
+        return self.name
+
+
 class Model(pydantic.BaseModel):
     amount: Decimal
 
@@ -115,6 +124,7 @@ WITHOUT_PLAIN_TEXT = [
     {"at": datetime(2030, 1, 7, 10, tzinfo=BERLIN)},
     Price(Decimal("1.50")),
     Model(amount=Decimal("1.50")),
+    Host("web-1.0.example", load=1.0),
     Token("tok_made-up-secret"),
 ]
 WITHOUT_TWIN = [
@@ -141,6 +151,9 @@ WITHOUT_TWIN = [
     PurePosixPath("a/b"),
     ("a", 1, 0.5, Decimal("0.1"), date(2030, 1, 7)),
     Price(3, cost=Decimal("1.50")),
+    Host("10.0.0.1", load=0.0),
+    Host("2.1.0", load=1.0),
+    Host("web-1.0.3", load=1.0),
 ]
 
 
