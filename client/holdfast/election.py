@@ -279,6 +279,6 @@ class Leadership(NotACondition):
 
 
 def find_newest_user(grant: Grant) -> object:
-    """Return the block that has just entered the lock of `grant`. Re-entered blocks share a grant, so that alone names none."""
+    """Return the block that has just entered the lock of `grant`."""
     users = hold_of(grant).list_running_users()
     return users[-1] if users else None

@@ -82,7 +82,7 @@ class LockOptions:
     * `context`: A short note that operators see, followed by the name of the task or thread. On SQL and Redis, each lock has its
       own note. A cluster and `memory://` detect deadlocks by this text, so there it describes the task or thread: further locks
       show the note of its first lock, or none if that had none, until it holds no lock.
-    * `reentrant`: Whether a task or thread that already holds the keys may enter again under the same grant. A shared lock
+    * `reentrant`: Whether a task or thread that already holds the keys may enter again, with a grant of its own. A shared lock
       does so without this option if it would otherwise queue behind a writer.
     * `mode`: `"exclusive"` or `"shared"`.
     * `limit`: The number of permits, which makes a shared lock a semaphore.

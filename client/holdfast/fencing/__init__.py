@@ -60,8 +60,8 @@ _STALE_NOTE: Final = (
 )
 
 _LOST_LOCK_ADVICE: Final = (
-    "`grant_of` returns None if the lock was lost, or never acquired by this caller. Stop this attempt, and deliver the "
-    "message again. Call `grant_of` once, right after `acquire_lock`, and keep the grant"
+    "`grant_of` returns None if the lock was lost, or never acquired by this caller. Stop this attempt, release a lost lock, "
+    "and deliver the message again. Call `grant_of` once, right after `acquire_lock`, and keep the grant"
 )
 
 _HTTP_GRANT_FIELDS: Final = frozenset({"token", "fence", "keys", "mode", "session"})

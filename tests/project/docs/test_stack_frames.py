@@ -24,6 +24,7 @@ ROWS_BY_MODULE = {
     "holdfast/once/provider_errors.py": ["the handler's caller had caught"],
     "holdfast/once/serialization/annotations.py": ["string annotations"],
     "holdfast/once/serialization/record_classes.py": ["the rejected object"],
+    "holdfast/runtime/call_sites.py": ["has not released its lost lock"],
     "holdfast/runtime/contexts.py": ["the jobs of a thread pool"],
     "holdfast/runtime/functions.py": [],  # `package_of` reads a frame for the other modules
     "holdfast/runtime/mistakes.py": ["at your line", "on a line of its own", "a missing `await`"],
