@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection, IncompleteRead
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 import uvicorn
@@ -172,3 +173,22 @@ def test_worker_thread_releases_through_the_grant_after_a_duplicate_was_refused(
     signals.say("write")
     block_until(lambda: not locks.is_held(KEY))
     assert reports.was_held == [True]
+
+
+def test_lock_that_is_lost_before_the_view_has_its_grant_does_not_block_the_next_request(
+    site: Site, signals: Signals
+) -> None:
+    client = site.page["blocking"]
+
+    def acquire_and_lose(key: str) -> bool:
+        assert client.acquire_lock(key, max_hold=0.1)
+        block_until(lambda: client.grant_of(key) is None)
+        return True
+
+    site.page["blocking"] = mock.Mock(wraps=client, acquire_lock=acquire_and_lose)
+    assert site.send("POST").getresponse().status == 503
+    site.page["blocking"] = client
+    (holder,) = client.read_lock(KEY).holders  # the store would keep it until its lease ends
+    client.force_release(KEY, token=holder.token, reason="lost", operator="test")
+    signals.say("write")
+    assert site.send("POST").getresponse().status == 202

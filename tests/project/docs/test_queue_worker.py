@@ -82,15 +82,22 @@ class Worker:
         return self.provider.net_amount("p-1"), self.ledger.net_amount("p-1")
 
 
+@contextlib.contextmanager
+def run_worker() -> Iterator[Worker]:
+    """Run the worker of the current folder, with a client of its own."""
+    worker = Worker(runpy.run_path("worker.py"))
+    del sys.modules["stand_ins"]
+    with worker.hf, worker.ledger:
+        yield worker
+
+
 @pytest.fixture
 def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
     edits = {NODES: f"memory://{tmp_path.name}", "with hf, ledger:\n    consume(handle)\n": ""}
     save_programs(tmp_path, edits)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    worker = Worker(runpy.run_path("worker.py"))
-    del sys.modules["stand_ins"]
-    with worker.hf, worker.ledger:
+    with run_worker() as worker:
         yield worker
 
 
@@ -215,7 +222,8 @@ def test_request_that_is_sent_after_a_later_holder_has_finished_moves_no_money(
     def deliver_to_later_holder() -> None:
         (hold,) = worker.hf.list_locks().locks[0].holders
         worker.hf.force_release(KEY, token=hold.token, reason="frozen", operator="test")
-        outcomes.append(worker.handle(message))
+        with run_worker() as later:
+            outcomes.append(later.handle(message))
 
     def freeze_and_send(*arguments: object) -> object:
         delattr(worker.provider, method)
