@@ -51,7 +51,10 @@ RELEASED_BY_REFUSED_MESSAGE: Final = (
     "this client does not hold it, and has refused it to a caller; if that caller has released it, two workers may have run at "
     "once, so release only after acquire_lock has returned True"
 )
-OTHER_CALLER_MESSAGE: Final = "{} holds the lock, and the caller's own acquire does not; to release another caller's lock, call release_lock with its grant"
+OTHER_CALLER_MESSAGE: Final = (
+    "{} holds the lock, and the caller's own acquire does not; to release another caller's lock, call release_lock with "
+    "its grant"
+)
 FORGOTTEN_MESSAGE: Final = (
     "%r has been held for over ten minutes, and the task or thread that acquired it has ended. It is renewed until release_lock "
     "is called or the client is closed; `with client.lock(...)` releases automatically"
@@ -152,7 +155,7 @@ def _prepare_release_of_grant(holds: HoldRegistry, grant: Grant, origin: Origin)
     if (claim := claim_of(user)) is not None:
         claim.note_release(origin)
         if is_lost:
-            claim.end()
+            claim.end_for_acquirer()  # `on_lost` may release the grant, and the worker's `finally` the key
     if is_lost:
         return LOSS_IS_LOGGED
     if user is None and hold.is_reentered and not hold.is_only_kept:

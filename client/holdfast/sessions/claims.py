@@ -115,12 +115,12 @@ class Claim:
             for caller in self.acquirers:
                 caller.note_release(CLOSED_CLIENTS, self.keys)
         if code in (None, LossCode.CLOSED) or self._ends_with_loss:
-            self._end_for_acquirer()
+            self.end_for_acquirer()
             return
         self.is_lost = True  # first, so that a release by key finds one of the two
         self.table.add_lost(self)
         self.hold = None
-        if self._ends_with_loss or not self.table.has(self):  # another thread has acted meanwhile
+        if not self.table.has(self) or self._ends_with_loss:  # another thread has acted meanwhile
             self.end()
 
     def note_completion(self, origin: Origin) -> None:
@@ -130,14 +130,15 @@ class Claim:
         """
         self._ends_with_loss = self._ends_with_loss or origin.is_among(self.acquirers)
         if self._ends_with_loss and self.is_lost:
-            self._end_for_acquirer()
+            self.end_for_acquirer()
 
     def note_release(self, origin: Origin) -> None:
         """Tell the guard if the release that is about to end this claim comes from its acquirer."""
         if origin.is_among(self.acquirers):
             self.table.note_release(self, origin.own)
 
-    def _end_for_acquirer(self) -> None:
+    def end_for_acquirer(self) -> None:
+        """End the claim, and tell the guard that its acquirer has no lock any more."""
         self.table.note_release(self, self.acquirers)
         self.end()
 

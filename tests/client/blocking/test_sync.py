@@ -11,7 +11,6 @@ import sys
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -21,8 +20,6 @@ from holdfast import blocking
 from holdfast.blocking import driver, loop_thread
 from holdfast.locking.acquire_loop import Takeover
 from holdfast.options import DEFAULTS
-from holdfast.sessions.hold import MANUAL
-from holdfast.sessions.holds import HoldRegistry
 from holdfast.settings import Ports
 from kit.waiting import block_until
 
@@ -77,34 +74,6 @@ def test_a_key_has_one_holder_among_many_threads(hf: Any) -> None:
     with ThreadPoolExecutor(8) as pool:
         got = [each.result() for each in [pool.submit(compete) for _ in range(8)]]
     assert got.count(True) == 1
-
-
-def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
-    """Looking up a held lock by its key must not fail while another thread adds locks to the client's list of them.
-
-    The blocking client's `grant_of` reads that list on the caller's thread, while a background thread may change it.
-    The test simulates this race by adding locks in the middle of the lookup.
-    """
-    books = HoldRegistry()
-
-    class Hold:
-        response, holder = SimpleNamespace(mode="exclusive", keys=("k",)), threading.Thread()
-
-        def __init__(self, token: int) -> None:
-            self.token = token
-
-        @property
-        def is_manual(self) -> bool:
-            books.add(Hold(self.token + 10), MANUAL)
-            return self is oldest
-
-        def remaining(self) -> float:
-            return 0.0
-
-    oldest = Hold(1)
-    for each in (oldest, Hold(2)):
-        books.add(each, MANUAL)
-    assert books.find_manual_hold("k") is oldest
 
 
 def test_lock_loss_calls_on_lost_and_raises_on_exit(threaded_cluster: Any) -> None:

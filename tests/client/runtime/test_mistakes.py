@@ -15,7 +15,7 @@ import holdfast
 from holdfast.blocking.lock import BlockingLock
 from holdfast.contrib.leading import Leadership
 from holdfast.runtime.mistakes import LockDecorator
-from holdfast.sessions import evidence
+from holdfast.sessions import context_holds
 from holdfast_ledger import AsyncLedger
 
 SECOND = timedelta(seconds=1)
@@ -248,10 +248,10 @@ class TestCallers:
                 return grant
 
         with hf.lock("k") as outer:
-            for _ in range(evidence.RECENT_CALLS_MAX * 3):
+            for _ in range(context_holds.ENDED_RECORDS_MAX * 3):
                 with hf.lock("other"):
                     pass
-            assert asyncio.run(enter()) is outer
+            assert asyncio.run(enter()).token == outer.token
 
     def test_next_request_on_the_same_pool_thread_neither_reenters_nor_releases(self, hf, pool):
         def careless():

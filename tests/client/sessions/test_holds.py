@@ -11,9 +11,10 @@ import pytest
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.options import DEFAULTS, LockOptions
-from holdfast.sessions import by_key, evidence, holds, lost_locks
+from holdfast.sessions import by_key, holds
 from holdfast.sessions.by_key import NOT_HELD_MESSAGE
-from holdfast.sessions.hold import MANUAL, ClientHold, Hooks
+from holdfast.sessions.callers import find_origin
+from holdfast.sessions.hold import ClientHold, Hooks
 from holdfast.sessions.holds import (
     LOGGED_LOCKS_MAX,
     HoldRegistry,
@@ -57,16 +58,16 @@ class Books(HoldRegistry):
             holder=holder, hooks=Hooks(),
         )  # fmt: skip
         hold = hold_of(made)
-        user = MANUAL if plain else object()
+        user = by_key.begin_claim(self, keys, find_origin(None), None) if plain else object()
         assert hold.enter(user)
         self.add(hold, user)
         if plain:
-            record = evidence.add_record(self.client, keys[0], holder)
-            by_key.note_grant(self, hold, record, self)
+            assert user.take(hold)
         return hold
 
-    def find_hold_to_release(self, key, caller):
-        return by_key.plan_release(self, key, caller, failed=False).own
+    def find_hold_to_release(self, key):
+        use = by_key.prepare_release(self, key, find_origin(None), failed=False)
+        return use if isinstance(use, str) else use.hold
 
     def raise_if_self_deadlock(self, keys, options, holder, settings):
         own = self.list_holds_of_holder(keys, holder)
@@ -110,40 +111,34 @@ def test_list_of_manually_acquired_locks_omits_expired_ones_and_those_of_with_bl
 
 
 class TestWhatIsReleased:
-    def test_release_by_key_picks_the_newer_lock_while_an_expired_one_is_still_listed(self) -> None:
+    def test_slower_of_two_releases_does_not_free_the_key_of_a_later_claim(self) -> None:
         books = Books()
-        books.grant("k", holder=OTHER)
-        books.clock.time = 10.0
-        mine = books.grant("k")
-        assert by_key.find_own_grant(books, "k", ME) is mine.grant
-        assert by_key.find_own_grant(books, "other", ME) is None
-        assert books.find_hold_to_release("k", ME) is mine
+        (first,) = books.grant("a", "b").users
+        first.end()
+        later = books.grant("b")
+        first.end()
+        assert (books.claims.find("a"), books.find_hold_to_release("b")) == (None, later)
 
     def test_lock_held_by_a_with_block_cannot_be_released_by_key(self) -> None:
         books = Books()
         books.grant("k", holder=OTHER, plain=False)
-        assert "a block of thread 'other' holds the lock" in str(
-            books.find_hold_to_release("k", ME)
-        )
+        assert "a block of thread 'other' holds the lock" in str(books.find_hold_to_release("k"))
         books.grant("l", plain=False)
-        assert "a block of thread 'me' holds the lock" in str(books.find_hold_to_release("l", ME))
+        assert "a block of thread 'me' holds the lock" in str(books.find_hold_to_release("l"))
 
     def test_release_of_unregistered_grant_is_refused_as_not_held(self) -> None:
         books = Books()
         grant = books.grant("k")
-        assert books.find_hold_to_release(grant.grant, OTHER) is grant
+        assert books.find_hold_to_release(grant.grant) is grant
         books.unregister(grant)
-        assert books.find_hold_to_release(grant.grant, ME) == NOT_HELD_MESSAGE
+        assert books.find_hold_to_release(grant.grant) == NOT_HELD_MESSAGE
 
-    def test_first_release_of_a_lost_lock_has_nothing_more_to_log(self, monkeypatch) -> None:
-        monkeypatch.setattr(lost_locks, "LOST_LOCKS_MAX", 2)
-        monkeypatch.setattr(lost_locks, "LOSSES_BETWEEN_SWEEPS", 5)
+    def test_first_release_of_a_lost_lock_has_nothing_more_to_log(self) -> None:
         books = Books()
-        for grant in [books.grant(f"k{number}") for number in range(5)]:
-            grant.lose(LossCode.FORCED, "forced")
-            books.unregister(grant)
-        reasons = [books.find_hold_to_release(key, ME) for key in ("k3", "k3", "k0")]
-        assert reasons == ["", NOT_HELD_MESSAGE, NOT_HELD_MESSAGE]
+        hold = books.grant("k")
+        hold.lose(LossCode.FORCED, "forced")
+        books.unregister(hold)
+        assert [books.find_hold_to_release("k") for _ in range(2)] == ["", NOT_HELD_MESSAGE]
 
 
 class TestTheSameHolderAgain:

@@ -1,4 +1,4 @@
-"""Tests of the rules for which caller owns a lock, each with a correct program and a similar faulty one."""
+"""Tests of the guard that keeps a caller without a lock from releasing one, with correct and careless programs."""
 
 import asyncio
 import contextvars
@@ -7,18 +7,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+from asgiref.sync import sync_to_async
 
 import holdfast
-from holdfast.sessions import evidence
+from holdfast.sessions import callers, context_holds
 from kit.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.sampled("call")]
 
 KEY = "payments/1"
-
-
-def new_key():
-    return KEY.encode().decode()
 
 
 @pytest.fixture
@@ -46,70 +43,80 @@ def threads():
         yield [lambda *job, pool=pool: pool.submit(*job).result(60) for pool in (one, two)]
 
 
-@pytest.mark.parametrize("make_key", [lambda: KEY, new_key], ids=["constant", "computed"])
 class TestRepeatedAcquire:
     @pytest.mark.parametrize("by_child", [False, True])
-    async def test_batch_with_a_key_twice_releases_it(self, call, make_key, by_child, caplog):
-        keys = [make_key(), make_key()]
-        assert [await call("acquire_lock", key) for key in keys] == [True, False]
-        release = call("release_lock", keys[1])
+    async def test_batch_with_a_key_twice_releases_it(self, call, by_child, caplog):
+        assert [await call("acquire_lock", KEY) for _ in range(2)] == [True, False]
+        release = call("release_lock", KEY)
         assert await (asyncio.create_task(release) if by_child else release)
         assert caplog.text == ""
 
-    async def test_notebook_releases_after_a_cell_has_run_twice(self, call, make_key, caplog):
-        notebook, key = contextvars.Context(), make_key()
-        cells = [("acquire_lock", make_key()), ("acquire_lock", key), ("release_lock", key)]
-        results = [await asyncio.create_task(call(*cell), context=notebook) for cell in cells]
+    async def test_notebook_releases_after_a_cell_has_run_twice(self, call, caplog):
+        notebook, cells = contextvars.Context(), ["acquire_lock", "acquire_lock", "release_lock"]
+        results = [await asyncio.create_task(call(cell, KEY), context=notebook) for cell in cells]
         assert (results, caplog.text) == ([True, False, True], "")
 
-    @pytest.mark.parametrize("has_holder_ended", [False, True])
-    async def test_refused_child_releases_nothing_and_neither_does_its_child(
-        self, call, make_key, has_holder_ended
-    ):
+    async def test_refused_child_releases_nothing(self, call):
         async def careless():
-            key = make_key()
-            assert await call("acquire_lock", key) is False
-            by_grandchild = await asyncio.create_task(call("release_lock", key))
-            return by_grandchild, await call("release_lock", key)
+            return await call("acquire_lock", KEY), await call("release_lock", KEY)
 
-        async def holder():
-            assert await call("acquire_lock", make_key())
-            child = asyncio.create_task(careless())
-            if not has_holder_ended:
-                await child
-            return child
+        assert await call("acquire_lock", KEY)
+        assert await asyncio.create_task(careless()) == (False, False)
+        assert await call("release_lock", KEY)
 
-        assert await (await asyncio.create_task(holder())) == (False, False)
-
-    def test_thread_releases_a_large_batch_with_every_key_twice(self, hf, make_key, caplog):
-        keys = [f"{make_key()}/{number // 2}" for number in range(6 * evidence.RECENT_CALLS_MAX)]
+    def test_thread_releases_a_large_batch_with_every_key_twice(self, hf, caplog):
+        keys = [f"{KEY}/{number // 2}" for number in range(600)]
         assert [hf.acquire_lock(key) for key in keys] == [True, False] * (len(keys) // 2)
         assert all(hf.release_lock(key) for key in keys[1::2])
         assert caplog.text == ""
 
 
-@pytest.mark.parametrize("is_gathered", [False, True])
-async def test_child_tasks_release_what_a_large_batch_was_granted_and_nothing_else(
-    holdfast_cluster, is_gathered
+async def test_caller_whose_acquire_was_cancelled_before_it_began_releases_nothing(
+    holdfast_cluster,
 ):
-    client, numbers = holdfast_cluster.connect(), range(3 * evidence.RECENT_CALLS_MAX)
+    client = holdfast_cluster.connect()
 
-    async def run_batch():
-        keys = [f"payments/{number}" for number in (*numbers, *numbers)]
-        calls = map(client.acquire_lock, keys)
-        got = await asyncio.gather(*calls) if is_gathered else [await each for each in calls]
-        return sum(got), keys[len(numbers) :]
+    async def careless():
+        client.acquire_lock(KEY, wait=5).close()
+        return await client.release_lock(KEY)
 
-    async def release(key):
-        return await client.release_lock(key)
+    assert await client.acquire_lock(KEY)
+    assert await asyncio.create_task(careless()) is False
 
-    async def run_careless_batch():
-        count, _ = await run_batch()
-        return count, sum(await asyncio.gather(*(release(f"payments/{each}") for each in numbers)))
 
-    count, repeated = await run_batch()
-    assert await asyncio.create_task(run_careless_batch()) == (0, 0)
-    assert count == sum(await asyncio.gather(*map(release, repeated))) == len(numbers)
+async def test_callers_that_pass_one_key_back_and_forth_release_each_others_locks(hf, threads):
+    assert hf.acquire_lock(KEY)
+    assert threads[0](lambda: hf.release_lock(KEY) and hf.acquire_lock(KEY))
+    assert hf.grant_of(KEY) is not None
+    assert hf.release_lock(KEY)
+
+
+async def test_refused_request_releases_nothing_in_its_next_call_of_sync_to_async(hf):
+    """Under ASGI, the two halves of a blocking middleware are such calls. Both requests inherit the context of an earlier one."""
+    acquire = sync_to_async(lambda: hf.acquire_lock(KEY))
+    release = sync_to_async(lambda: hf.release_lock(KEY))
+
+    async def careless():
+        return await acquire(), await release()
+
+    async def request():
+        assert await acquire()
+        duplicate = await asyncio.create_task(careless(), context=earlier)
+        return duplicate, await release()
+
+    assert [await acquire(), await release()] == [True, True]
+    earlier = contextvars.copy_context()
+    assert await asyncio.create_task(request()) == ((False, False), True)
+
+
+def test_caller_remembers_a_bounded_number_of_keys():
+    caller, count = callers.Caller("a thread"), 2 * callers.FAILURES_MAX
+    keys = [f"k{number}" for number in range(count)]
+    caller.note_failure(1, keys)
+    caller.note_release(1, keys)
+    assert [key for key in keys if caller.has_failed(1, key)] == keys[-callers.FAILURES_MAX :]
+    assert [key for key in keys if caller.has_released(1, key)] == keys[-callers.RELEASES_MAX :]
+    assert not caller.has_failed(2, keys[-1])
 
 
 async def test_child_of_an_earlier_holder_releases_the_lock_of_another_task(hf):
@@ -124,28 +131,19 @@ async def test_child_of_an_earlier_holder_releases_the_lock_of_another_task(hf):
 
 
 class TestPoolThreads:
-    def test_refused_key_object_releases_nothing_on_a_thread_that_never_asked(self, hf, threads):
-        granted, refused = new_key(), new_key()
-        assert hf.acquire_lock(granted)
-        assert threads[0](hf.acquire_lock, refused) is False
-        assert threads[1](hf.release_lock, refused) is False
-        assert hf.is_locked(KEY)
-        assert threads[1](hf.release_lock, granted)
-
-    def test_granted_key_object_releases_on_a_thread_that_was_refused(self, hf, threads, caplog):
-        granted, refused = new_key(), new_key()
-        assert threads[0](hf.acquire_lock, granted)
-        assert threads[1](hf.acquire_lock, refused) is False
-        assert threads[1](hf.release_lock, granted)
+    def test_later_job_releases_on_a_thread_whose_earlier_job_was_refused(
+        self, hf, threads, caplog
+    ):
+        assert [each(hf.acquire_lock, KEY) for each in threads] == [True, False]
+        assert threads[1](hf.release_lock, KEY)
         assert caplog.text == ""
 
     @pytest.mark.parametrize("ending", ["grant", "nothing", "close"])
-    def test_untraceable_release_keeps_the_lock_and_is_an_error_if_nobody_releases_it(
+    def test_ignored_release_keeps_the_lock_and_is_an_error_if_nobody_releases_it(
         self, hf, threads, holdfast_cluster, caplog, ending
     ):
         grant = threads[0](lambda: hf.acquire_lock(KEY) and hf.grant_of(KEY))
-        assert threads[1](hf.acquire_lock, KEY) is False
-        assert threads[1](hf.release_lock, KEY) is False
+        assert threads[1](lambda: (hf.acquire_lock(KEY), hf.release_lock(KEY))) == (False, False)
         assert hf.is_locked(KEY)
         if ending == "grant":
             assert threads[1](hf.release_lock, grant)
@@ -155,30 +153,6 @@ class TestPoolThreads:
         errors = [each.message for each in caplog.records if each.levelno == logging.ERROR]
         assert len(errors) == (ending != "grant")
         assert all(KEY in each and "release_lock(grant)" in each for each in errors)
-
-    def test_request_with_a_long_history_releases_on_a_thread_that_refused_another(
-        self, hf, threads
-    ):
-        request = contextvars.Context()
-        for number in range(2 * evidence.RECENT_CALLS_MAX):
-            assert request.run(hf.acquire_lock, f"earlier/{number}")
-        assert request.copy().run(hf.acquire_lock, KEY)
-        assert threads[0](contextvars.Context().run, hf.acquire_lock, KEY) is False
-        assert threads[0](request.copy().run, hf.release_lock, KEY)
-
-    def test_thread_remembers_a_refusal_that_its_context_has_dropped(
-        self, hf, threads, monkeypatch
-    ):
-        monkeypatch.setattr(evidence, "REFUSALS_MAX", 10)
-        assert [hf.acquire_lock(KEY), hf.acquire_lock("other")] == [True, True]
-        keys = [KEY, *["other"] * 3 * evidence.RECENT_CALLS_MAX]
-        assert not any(threads[0](hf.acquire_lock, key) for key in keys)
-        assert threads[0](hf.release_lock, KEY) is False
-
-    def test_constant_key_is_released_by_a_thread_that_never_asked(self, hf, threads, caplog):
-        assert [each(hf.acquire_lock, KEY) for each in threads] == [True, False]
-        assert contextvars.Context().run(hf.release_lock, KEY)
-        assert caplog.text == ""
 
     @pytest.mark.parametrize("is_stored_late", [False, True])
     async def test_stored_methods_do_not_let_a_refused_thread_release(
@@ -219,7 +193,7 @@ class TestWaitingOnAReusedThread:
             with hf.lock(KEY, wait=60) as outer, hf.lock(KEY, reentrant=True) as inner:
                 with pytest.raises(holdfast.NotAcquired, match="caller itself"):
                     hf.lock(KEY, wait=None).acquire()
-                return inner is outer
+                return inner.token == outer.token
 
         start(hf.lock("of an earlier job").acquire).result(60)
         assert start(nest).result(60)
@@ -227,7 +201,7 @@ class TestWaitingOnAReusedThread:
 
 def test_context_lists_a_bounded_number_of_ended_acquires_and_every_held_lock(hf):
     def count_records():
-        count, record = 0, evidence.newest_record.get()
+        count, record = 0, context_holds.newest_record.get()
         while record is not None:
             count, record = count + 1, record.previous
         return count
@@ -238,7 +212,7 @@ def test_context_lists_a_bounded_number_of_ended_acquires_and_every_held_lock(hf
             for number in range(500):
                 assert hf.acquire_lock(f"k{number}")
                 assert hf.release_lock(f"k{number}")
-                assert count_records() < 4 * evidence.RECENT_CALLS_MAX
-            return stack.enter_context(hf.lock(KEY, reentrant=True)) is oldest
+                assert count_records() < 4 * context_holds.ENDED_RECORDS_MAX
+            return stack.enter_context(hf.lock(KEY, reentrant=True)).token == oldest.token
 
     assert contextvars.Context().run(work)

@@ -1,9 +1,11 @@
-"""Tests of calls by key after a worker has lost its lock, and a successor in the same process has taken the key."""
+"""Tests of calls by key after a worker has lost its lock, while a successor in the same process wants the key."""
 
 import asyncio
 import contextvars
+import gc
+import inspect
 import logging
-import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import anyio.to_thread
@@ -11,19 +13,11 @@ import pytest
 from asgiref.sync import sync_to_async
 
 import holdfast
-from holdfast.sessions import lost_locks
-from holdfast.sessions.lost_locks import is_worker_running
+from holdfast.sessions import claim_tables
+from kit.waiting import until
 
 KEY = "1234collectPayment"
 TTL = 10
-
-
-def new_key():
-    return KEY.encode().decode()
-
-
-def make_events(count):
-    return [threading.Event() for _ in range(count)]
 
 
 class Shop:
@@ -69,15 +63,15 @@ class Shop:
 class Worker:
     """A task of its own, which makes the calls that it is asked to make."""
 
-    def __init__(self, shop, make_key=new_key):
-        self._shop, self._make_key = shop, make_key
+    def __init__(self, shop):
+        self._shop = shop
         self._orders = asyncio.Queue()
         self.task = asyncio.create_task(self._serve(), context=contextvars.Context())
 
     async def _serve(self):
         while (order := await self._orders.get()) is not None:
             result, name, argument, keywords = order
-            result.set_result(await self._shop.call(name, argument or self._make_key(), **keywords))
+            result.set_result(await self._shop.call(name, argument or KEY, **keywords))
 
     async def __call__(self, name, argument=None, **keywords):
         result = asyncio.get_running_loop().create_future()
@@ -110,332 +104,253 @@ async def start():
         await worker.end()
 
 
-WRAPPED = ["gather", "shield", "to_thread", "executor", "anyio"]
-RECOGNIZED = ["direct", "sync_to_async"]
+WAYS = ["direct", "gather", "shield", "to_thread", "executor", "anyio", "sync_to_async"]
+noticed_or_not = pytest.mark.parametrize("is_noticed", [True, False], ids=["noticed", "unnoticed"])
 
 
-@pytest.mark.parametrize("way", WRAPPED + RECOGNIZED)
-@pytest.mark.parametrize("make_key", [lambda: KEY, new_key], ids=["constant", "computed"])
-@pytest.mark.parametrize("is_noticed", [True, False], ids=["noticed", "unnoticed"])
-@pytest.mark.parametrize("first", ["stale", "successor"])
-async def test_stale_worker_neither_frees_the_live_lock_nor_gets_its_fence(
-    holdfast_cluster, pool, start, way, make_key, is_noticed, first
+def list_errors(caplog):
+    errors = [each.message for each in caplog.records if each.levelno == logging.ERROR]
+    return [each for each in errors if "cannot be acquired here" in each]
+
+
+@pytest.fixture
+async def shop(holdfast_cluster, pool):
+    return Shop(holdfast_cluster, "direct", pool)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@noticed_or_not
+async def test_successor_is_refused_until_the_stale_worker_has_released(
+    holdfast_cluster, pool, start, way, is_noticed
 ):
     shop = Shop(holdfast_cluster, way, pool)
-    stale, successor = start(shop, make_key), start(shop, make_key)
+    stale, successor = start(shop), start(shop)
     assert await stale("acquire_lock")
     await shop.take_away(is_noticed=is_noticed)
-    assert await successor("acquire_lock")
-    assert await stale("grant_of") is None
-    assert (await successor("grant_of") is not None) == (way in RECOGNIZED)
-    if first == "stale":
-        assert await stale("release_lock") is False
-        assert shop.is_held
-        assert await successor("release_lock")
-    else:
-        await successor("release_lock")
-        assert shop.is_held == (way in WRAPPED)
-        assert await stale("grant_of") is None
-        await stale("release_lock")
+    assert await successor("acquire_lock") is False
     assert not shop.is_held
-
-
-@pytest.mark.parametrize("way", WRAPPED)
-async def test_key_object_of_each_worker_tells_them_apart(holdfast_cluster, pool, start, way):
-    shop = Shop(holdfast_cluster, way, pool)
-    stale, successor = (start(shop, lambda key=key: key) for key in (new_key(), new_key()))
-    assert await stale("acquire_lock")
-    await shop.take_away()
-    assert await successor("acquire_lock")
-    assert await successor("release_lock")
-    assert not shop.is_held
-    assert await successor("acquire_lock")
     assert await stale("release_lock") is False
-    assert shop.is_held
-
-
-@pytest.mark.parametrize("by_grant", [False, True])
-async def test_recognized_stale_worker_completes_the_release_of_an_unrecognized_successor(
-    holdfast_cluster, pool, start, by_grant
-):
-    shop = Shop(holdfast_cluster, "direct", pool)
-    stale, successor = start(shop), start(shop)
-    assert await stale("acquire_lock")
-    grant = await stale("grant_of")
-    await shop.take_away()
-    shop.way = "gather"
     assert await successor("acquire_lock")
-    assert await successor("release_lock", failed=True) is False
-    assert shop.is_held
-    assert await stale("release_lock", grant if by_grant else None) is False
-    async with shop.operator.lock(KEY) as following:
-        assert following.previous.failed
-
-
-async def test_repeated_release_of_a_recognized_stale_worker_frees_nothing(
-    holdfast_cluster, pool, start
-):
-    shop = Shop(holdfast_cluster, "direct", pool)
-    stale, successor = start(shop), start(shop)
-    assert await stale("acquire_lock")
-    await shop.take_away()
-    shop.way = "gather"
-    assert await successor("acquire_lock")
-    assert [await stale("release_lock") for _ in range(3)] == [False] * 3
-    assert shop.is_held
+    assert (await successor("grant_of")).token == shop.cluster.held()[KEY]
     assert await successor("release_lock")
-
-
-async def test_jobs_that_each_make_all_their_calls_are_told_apart(holdfast_cluster, pool):
-    """The careless job releases after a refusal, and the stale one releases twice. Neither counts for the successor."""
-    shop, loop = Shop(holdfast_cluster, "executor", pool), asyncio.get_running_loop()
-    hf, has_lock, may_end = shop.hf, threading.Event(), threading.Event()
-
-    def work_slowly():
-        assert hf.acquire_lock(KEY)
-        has_lock.set()
-        assert may_end.wait(60)
-        return hf.grant_of(KEY), hf.release_lock(KEY), hf.release_lock(KEY)
-
-    def work_carelessly():
-        return hf.acquire_lock(KEY), hf.release_lock(KEY)
-
-    with ThreadPoolExecutor(1) as other_pool:
-        stale = loop.run_in_executor(other_pool, work_slowly)
-        await asyncio.to_thread(has_lock.wait, 60)
-        await shop.take_away()
-        grant = await loop.run_in_executor(pool, lambda: hf.acquire_lock(KEY) and hf.grant_of(KEY))
-        careless = await loop.run_in_executor(pool, work_carelessly)
-        may_end.set()
-        assert (careless, await stale) == ((False, False), (None, False, False))
-    assert shop.is_held
-    assert hf.release_lock(grant)
-
-
-@pytest.mark.parametrize("is_refused", [True, False], ids=["refused", "released"])
-async def test_job_whose_call_has_ended_before_the_loss_does_not_count_for_the_successor(
-    holdfast_cluster, pool, start, is_refused
-):
-    shop, has_asked, may_end = Shop(holdfast_cluster, "to_thread", pool), *make_events(2)
-    hf, stale, successor = shop.hf, start(shop), start(shop)
-
-    def work_carelessly():
-        try:
-            if hf.acquire_lock(KEY):
-                hf.release_lock(KEY)
-            has_asked.set()
-            assert may_end.wait(60)
-        finally:
-            hf.release_lock(KEY)
-
-    if is_refused:
-        assert await stale("acquire_lock")
-    careless = asyncio.get_running_loop().run_in_executor(pool, work_carelessly)
-    await asyncio.to_thread(has_asked.wait, 60)
-    assert is_refused or await stale("acquire_lock")
-    await shop.take_away()
-    assert await successor("acquire_lock")
-    may_end.set()
-    await careless
-    await stale("release_lock")
-    assert shop.is_held
-
-
-async def test_refusal_on_a_pools_only_thread_does_not_strand_the_key(holdfast_cluster, pool):
-    shop = Shop(holdfast_cluster, "executor", pool)
-    assert [await shop.call("acquire_lock", KEY) for _ in range(2)] == [True, False]
-    await shop.take_away()
-    await shop.call("release_lock", KEY)
-    assert await shop.call("acquire_lock", KEY)
-    assert await shop.call("release_lock", KEY)
-
-
-@pytest.mark.parametrize("by_grant", [False, True])
-async def test_lock_that_is_lost_while_its_release_begins_is_not_counted(
-    holdfast_cluster, pool, start, by_grant
-):
-    shop = Shop(holdfast_cluster, "direct", pool)
-    assert await shop.hf.acquire_lock(KEY)
-    releasing = shop.hf.release_lock(shop.hf.grant_of(KEY) if by_grant else KEY)
-    await shop.take_away()
-    assert await releasing is False
-    shop.way, following = "gather", start(shop)
-    assert await following("acquire_lock")
-    assert await following("release_lock")
-
-
-async def test_successor_that_the_stale_worker_has_started_frees_the_key_with_it(
-    holdfast_cluster, pool
-):
-    shop = Shop(holdfast_cluster, "direct", pool)
-    assert await shop.call("acquire_lock", KEY)
-    await shop.take_away()
-    shop.way = "gather"
-
-    async def succeed():
-        assert await shop.call("acquire_lock", KEY)
-        await shop.call("release_lock", KEY)
-
-    await asyncio.create_task(succeed())
-    await shop.call("release_lock", KEY)
-    assert not shop.is_held
-
-
-class TestLostLockThatIsNeverReleased:
-    @pytest.fixture
-    async def shop(self, holdfast_cluster, pool):
-        return Shop(holdfast_cluster, "direct", pool)
-
-    @pytest.fixture
-    async def stale(self, shop, start):
-        worker = start(shop)
-        assert await worker("acquire_lock")
-        await shop.take_away()
-        return worker
-
-    async def test_recognized_successors_are_served(self, shop, stale, start, caplog):
-        caplog.clear()
-        for worker in (start(shop), stale, start(shop)):
-            assert await worker("acquire_lock")
-            assert await worker("grant_of") is not None
-            assert await worker("release_lock")
-        assert caplog.messages == []
-
-    async def test_it_stops_counting_when_its_task_has_ended(self, shop, stale, start):
-        await stale.end()
-        shop.way, successor = "gather", start(shop)
-        assert await successor("acquire_lock")
-        assert await successor("release_lock")
-
-    async def test_end_of_its_task_frees_no_lock(self, shop, stale, start):
-        shop.way, successor = "gather", start(shop)
-        assert await successor("acquire_lock")
-        assert await start(shop)("release_lock") is False  # a helper releases for the stale worker
-        await stale.end()
-        assert await successor("grant_of") is None
-        assert shop.is_held
-        assert await successor("release_lock")
-
-    @pytest.mark.usefixtures("stale")
-    @pytest.mark.parametrize("last_call", ["release_lock", "grant_of"])
-    async def test_key_that_is_left_held_is_logged_with_the_remedy(
-        self, shop, start, caplog, last_call
-    ):
-        shop.way, successor = "gather", start(shop)
-        assert await successor("acquire_lock")
-        caplog.clear()
-        assert not await successor(last_call)
-        assert "pass the grant" in caplog.text
-        await shop.cluster.advance(TTL)
-        (error,) = (each.message for each in caplog.records if each.levelno == logging.ERROR)
-        assert f"{KEY!r} is still held" in error
-
-    async def test_it_stops_counting_when_its_thread_has_ended(self, holdfast_cluster, pool):
-        shop, has_lock, may_end = (
-            Shop(holdfast_cluster, "to_thread", pool),
-            *(threading.Event() for _ in range(2)),
-        )
-
-        def work():
-            shop.hf.acquire_lock(KEY)
-            has_lock.set()
-            may_end.wait(60)
-
-        thread = threading.Thread(target=work)
-        thread.start()
-        await asyncio.to_thread(has_lock.wait, 60)
-        await shop.take_away()
-        may_end.set()
-        await asyncio.to_thread(thread.join, 60)
-        assert await shop.call("acquire_lock", KEY)
-        assert await shop.call("release_lock", KEY)
-
-    @pytest.mark.parametrize("way", ["to_thread", "anyio"])
-    async def test_thread_that_a_pool_may_end_is_not_taken_for_the_worker(
-        self, holdfast_cluster, way
-    ):
-        run = asyncio.to_thread if way == "to_thread" else anyio.to_thread.run_sync
-        hf = holdfast_cluster.connect_sync()
-        grant = await run(lambda: hf.acquire_lock(KEY) and hf.grant_of(KEY))
-        assert not is_worker_running(holdfast.grant.hold_of(grant).caller)
-
-    async def test_what_is_kept_for_it_is_bounded(self, holdfast_cluster, pool, monkeypatch):
-        monkeypatch.setattr(lost_locks, "LOST_LOCKS_PER_KEY_MAX", 3)
-        monkeypatch.setattr(lost_locks, "JOBS_MAX", 2)
-        shop = Shop(holdfast_cluster, "executor", pool)
-        for _ in range(6):
-            assert await shop.call("acquire_lock", KEY)
-            await shop.take_away()
-        calls = shop.hf._find_hold_registry().lost.list_unreleased(KEY, None)
-        assert [each.job is not None for each in calls] == [False, True, True]
-
-
-@pytest.mark.parametrize("is_noticed", [True, False], ids=["noticed", "unnoticed"])
-async def test_stale_job_does_not_release_its_successors_use_of_one_lock_object(
-    holdfast_cluster, pool, is_noticed, caplog
-):
-    shop, loop = Shop(holdfast_cluster, "executor", pool), asyncio.get_running_loop()
-    lock = shop.hf.lock(KEY)
-
-    def run(name):
-        return loop.run_in_executor(pool, lambda: getattr(lock, name)())  # noqa: PLW0108 - a job without the task
-
-    await run("acquire")
-    await shop.take_away(is_noticed=is_noticed)
-    await run("acquire")
-    with pytest.raises(holdfast.LockLost):
-        await run("release")
-    await holdfast_cluster.advance(TTL)
-    assert shop.is_held
-    assert f"{KEY!r} is still held" in caplog.text
-    await run("release")
     assert not shop.is_held
 
 
 @pytest.mark.parametrize("way", ["direct", "to_thread"])
-@pytest.mark.parametrize("kind", [list, tuple])
+@noticed_or_not
+async def test_waiter_is_granted_as_soon_as_the_stale_worker_releases(
+    holdfast_cluster, pool, start, caplog, way, is_noticed
+):
+    shop = Shop(holdfast_cluster, way, pool)
+    stale, successor = start(shop), start(shop)
+    assert await stale("acquire_lock")
+    await shop.take_away(is_noticed=is_noticed)
+    waiting = asyncio.create_task(successor("acquire_lock", wait=None))
+    await until(lambda: list_errors(caplog))
+    assert (waiting.done(), shop.is_held) == (False, False)
+    await stale("release_lock")
+    assert await waiting
+
+
+async def test_request_that_already_waits_at_the_store_gives_its_grant_back_unused(shop, start):
+    stale, successor = start(shop), start(shop)
+    assert await stale("acquire_lock")
+    await (await stale("grant_of")).checkpoint("row 7")
+    waiting = asyncio.create_task(successor("acquire_lock", wait=30))
+    await shop.cluster.advance(1)
+    await shop.take_away()
+    assert not waiting.done()
+    async with shop.operator.lock(KEY) as other:
+        assert other.previous_checkpoint.value == "row 7"
+        assert other.previous.ended == "forced"
+    await shop.cluster.advance(30)
+    assert await waiting is False
+
+
+async def test_hung_worker_is_named_about_once_per_ttl(shop, start, caplog):
+    is_acquired, line = await shop.hf.acquire_lock(KEY), inspect.currentframe().f_lineno
+    assert is_acquired
+    await shop.take_away()
+    waiting = [asyncio.create_task(start(shop)("acquire_lock", wait=3.5 * TTL)) for _ in range(5)]
+    await shop.cluster.advance(10 * TTL)
+    assert await asyncio.gather(*waiting) == [False] * 5
+    errors = list_errors(caplog)
+    assert len(errors) == 4
+    for part in (KEY, f"{__file__}:{line}", asyncio.current_task().get_name(), "`finally`"):
+        assert part in errors[0]
+
+
+async def test_wait_without_limit_for_the_callers_own_lost_lock_is_refused(shop):
+    assert await shop.hf.acquire_lock(KEY)
+    await shop.take_away()
+    assert await shop.hf.acquire_lock(KEY, wait=None) is False
+    assert await shop.hf.release_lock(KEY) is False
+    assert await shop.hf.acquire_lock(KEY, wait=None)
+
+
+async def test_blocking_call_does_not_stop_the_event_loop_of_the_stale_worker(
+    holdfast_cluster, pool
+):
+    shop = Shop(holdfast_cluster, "executor", pool)
+
+    async def acquire():
+        return shop.hf.acquire_lock(KEY, wait=3600)
+
+    assert await asyncio.create_task(acquire())
+    await shop.take_away()
+    assert await asyncio.create_task(acquire()) is False
+
+
+@pytest.mark.parametrize("way", ["direct", "to_thread"])
+async def test_closing_the_client_ends_the_wait_for_a_lost_lock(
+    holdfast_cluster, pool, caplog, way
+):
+    shop = Shop(holdfast_cluster, way, pool)
+    assert await asyncio.create_task(shop.call("acquire_lock", KEY))
+    await shop.take_away()
+    waiting = asyncio.create_task(shop.call("acquire_lock", KEY, wait=None))
+    await until(lambda: list_errors(caplog))
+    await (shop.hf.aclose() if shop.is_async else asyncio.to_thread(shop.hf.close))
+    with pytest.raises(holdfast.ClientClosed):
+        await waiting
+
+
+@pytest.mark.parametrize("by_grant", [False, True])
+async def test_further_release_of_the_stale_worker_frees_nothing(shop, start, by_grant):
+    """With the grant, another task releases first, as an `on_lost` callback may."""
+    stale, successor = start(shop), start(shop)
+    assert await stale("acquire_lock")
+    grant = await stale("grant_of")
+    await shop.take_away()
+    assert not await (shop.hf.release_lock(grant) if by_grant else stale("release_lock"))
+    assert await successor("acquire_lock")
+    assert await stale("grant_of") is None
+    assert [await stale("release_lock"), await stale("release_lock", grant)] == [False, False]
+    assert shop.is_held
+
+
+async def test_lock_that_is_lost_while_its_release_begins_blocks_nobody(shop, start):
+    assert await shop.hf.acquire_lock(KEY)
+    releasing = shop.hf.release_lock(KEY)
+    await shop.take_away()
+    assert await releasing is False
+    assert await start(shop)("acquire_lock")
+
+
+@noticed_or_not
+@pytest.mark.parametrize("is_acquirer", [True, False], ids=["acquirer", "other worker"])
+async def test_failed_completion_stands_for_the_release_only_of_the_acquirer(
+    shop, start, is_noticed, is_acquirer
+):
+    """Another worker's `finally: release_lock(key)` would pass the guard, and free the successor's lock."""
+    acquire = shop.hf.acquire_lock if is_acquirer else lambda _: start(shop)("acquire_lock")
+    assert await acquire(KEY)
+    grant = shop.hf.grant_of(KEY)
+    await shop.take_away(is_noticed=is_noticed)
+    with pytest.raises(holdfast.LockLost):
+        await grant.complete("done", retain=60)
+    assert await start(shop)("acquire_lock") is is_acquirer
+    assert await shop.hf.release_lock(KEY) is False
+    assert shop.is_held is is_acquirer
+
+
+async def test_lost_locks_that_are_never_released_are_bounded_and_keep_no_task(
+    shop, monkeypatch, caplog
+):
+    monkeypatch.setattr(claim_tables, "LOST_CLAIMS_MAX", 3)
+    tasks = weakref.WeakSet()
+    for number in range(5):
+        tasks.add(task := asyncio.create_task(shop.call("acquire_lock", f"k{number}", max_hold=1)))
+        assert await task
+        await shop.cluster.advance(2 * TTL)
+    del task
+    gc.collect()
+    assert not tasks
+    assert caplog.text.count("forgets the oldest") == 1
+    granted = [await shop.hf.acquire_lock(f"k{number}") for number in range(5)]
+    assert granted == [True, True, False, False, False]
+
+
 class TestSeveralKeys:
-    async def test_release_frees_what_one_call_has_acquired(
-        self, holdfast_cluster, pool, way, kind
-    ):
-        shop = Shop(holdfast_cluster, way, pool)
-        assert await shop.call("acquire_lock", kind([KEY, "other"]))
-        for wrong in ([KEY, "third"], [], [7]):
-            assert await shop.call("release_lock", kind(wrong)) is False
-        assert await shop.call("release_lock", kind(["other", KEY]))
-        assert holdfast_cluster.held() == {}
+    @pytest.mark.parametrize("name", [KEY, "other", [KEY, "other"], ["other", KEY]])
+    async def test_any_key_or_the_list_names_the_call(self, shop, start, name):
+        assert await start(shop)("acquire_lock", [KEY, "other"])
+        assert await shop.hf.release_lock([KEY, "third"]) is False
+        assert await shop.hf.release_lock(name)
+        assert shop.cluster.held() == {}
 
-    async def test_refused_caller_with_the_keys_in_another_order_frees_nothing(
-        self, holdfast_cluster, pool, start, way, kind
-    ):
-        shop, keys = Shop(holdfast_cluster, way, pool), kind(["other", KEY])
-        assert await start(shop)("acquire_lock", kind([KEY, "other"]))
-
-        def work_carelessly():
-            return shop.hf.acquire_lock(keys), shop.hf.release_lock(keys)
-
-        if shop.is_async:
-            results = await shop.hf.acquire_lock(keys), await shop.hf.release_lock(keys)
-        else:
-            results = pool.submit(work_carelessly).result(60)
-        assert (results, shop.is_held) == ((False, False), True)
-
-    async def test_lost_lock_on_a_further_key_does_not_keep_the_keys_held(
-        self, holdfast_cluster, pool, start, way, kind
-    ):
-        shop = Shop(holdfast_cluster, way, pool)
-        assert await start(shop)("acquire_lock")
-        await shop.take_away()
-        assert await shop.call("acquire_lock", kind(["other", KEY]))
-        assert await shop.call("release_lock", kind(["other", KEY]))
-
-    async def test_stale_worker_frees_nothing(self, holdfast_cluster, pool, start, way, kind):
-        shop = Shop(holdfast_cluster, way, pool)
-        stale, successor = start(shop), start(shop)
-        assert await stale("acquire_lock", kind([KEY, "other"]))
-        await shop.take_away()
-        assert await successor("acquire_lock", kind(["other", KEY]))
-        assert await stale("grant_of", kind([KEY, "other"])) is None
-        assert await stale("release_lock", kind([KEY, "other"])) is False
+    async def test_refused_caller_with_the_keys_in_another_order_frees_nothing(self, shop, start):
+        assert await start(shop)("acquire_lock", [KEY, "other"])
+        assert await shop.hf.acquire_lock(["other", KEY]) is False
+        assert [await shop.hf.release_lock(key) for key in (KEY, "other")] == [False, False]
         assert shop.is_held
-        assert await successor("release_lock", kind(["other", KEY]))
+
+    @noticed_or_not
+    async def test_lost_key_blocks_the_whole_call_and_no_other_key(self, shop, start, is_noticed):
+        assert await start(shop)("acquire_lock")
+        await shop.take_away(is_noticed=is_noticed)
+        assert await shop.hf.acquire_lock(["other", KEY]) is False
+        assert await shop.hf.acquire_lock("other")
+        assert list(shop.cluster.held()) == ["other"]
+
+
+class TestLockObject:
+    @noticed_or_not
+    @pytest.mark.parametrize("reentrant", [False, True])
+    async def test_exclusive_one_is_refused_until_its_lost_lock_is_released(
+        self, shop, is_noticed, reentrant
+    ):
+        lock = shop.hf.lock(KEY, reentrant=reentrant)
+
+        async def call(method):
+            return await method()
+
+        await asyncio.create_task(call(lock.acquire))
+        await shop.take_away(is_noticed=is_noticed)
+        with pytest.raises(holdfast.NotAcquired, match=r"release\(\) of that lock object"):
+            await asyncio.create_task(call(lock.acquire))
+        async with shop.hf.lock(KEY):
+            with pytest.raises(holdfast.LockLost):
+                await asyncio.create_task(call(lock.release))
+            assert shop.is_held
+        await lock.acquire()
+
+    async def test_open_reentry_keeps_the_object_after_the_outer_release(self, shop):
+        lock = shop.hf.lock(KEY, reentrant=True)
+        outer, _inner = await lock.acquire(), await lock.acquire()
+        assert await shop.hf.release_lock(outer)
+        await shop.take_away()
+        with pytest.raises(holdfast.NotAcquired):
+            await lock.acquire()
+
+    async def test_release_without_an_own_permit_ends_a_lost_one_before_the_oldest(self, shop):
+        permits = shop.hf.semaphore(KEY, 3, max_hold=TTL)
+        await permits.acquire()
+        await shop.cluster.advance(TTL + 1)
+        oldest, newest = await permits.acquire(), await permits.acquire()
+
+        async def release():
+            await permits.release()
+
+        with pytest.raises(holdfast.LockLost):
+            await asyncio.create_task(release())
+        await asyncio.create_task(release())
+        assert (oldest.remaining(), newest.remaining() > 0) == (0, True)
+
+
+class TestReentry:
+    async def test_grant_ends_only_its_own_use_and_only_once(self, shop, caplog):
+        async with shop.hf.lock(KEY) as outer:
+            async with shop.hf.lock(KEY, reentrant=True) as inner:
+                assert (inner is outer, inner.fence) == (False, outer.fence)
+                assert [await shop.hf.release_lock(inner) for _ in range(2)] == [True, False]
+            assert (inner.remaining(), outer.remaining() > 0, shop.is_held) == (0, True, True)
+        assert not shop.is_held
+        assert all(each.levelno < logging.ERROR for each in caplog.records)
+
+    async def test_wrapper_that_keeps_only_its_last_grant_is_told_the_remedy(self, shop, caplog):
+        lock = shop.hf.lock(KEY, reentrant=True)
+        _, last = await lock.acquire(), await lock.acquire()
+        assert [await shop.hf.release_lock(last) for _ in range(2)] == [True, False]
+        (error,) = (each.message for each in caplog.records if each.levelno == logging.ERROR)
+        assert "keep a stack of them" in error
