@@ -34,7 +34,13 @@ from holdfast import tracing, wire
 from holdfast.connection.admission import CONTINUING
 from holdfast.errors import Deadlock, NotAcquired, UnknownOutcome, Unreachable
 from holdfast.grant import copy_grant, detach_from_hold, hold_of, wrap_hold
-from holdfast.keys.key_twins import TwinnedKeys, list_plain_keys, list_printed_keys
+from holdfast.keys.key_twins import (
+    TwinnedKeys,
+    add_twins,
+    list_plain_keys,
+    list_printed_keys,
+    map_twins,
+)
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.locking.claiming import wait_for_lost_locks
@@ -166,15 +172,8 @@ class Acquirer:
         try:
             return await AcquireLoop(self.steps, rest, takeover, may_queue=False).run()
         except NotAcquired as refusal:
-            has_waiters = refusal.queue_length > 0
-            if has_waiters and refusal.code == wire.Code.HELD and not refusal.holders:
-                plain = replace(call, keys=list_plain_keys(call.keys))
-                return await self._reuse_or_request(plain, takeover)
-            if (
-                has_waiters
-                or refusal.code not in _TEMPORARY_CODES
-                or call.options.wait_seconds <= 0
-            ):
+            may_wait = refusal.code in _TEMPORARY_CODES and call.options.wait_seconds > 0
+            if refusal.queue_length > 0 or not may_wait:
                 raise
         return await AcquireLoop(self.steps, replace(rest, started_at=started_at), takeover).run()
 
@@ -203,8 +202,7 @@ class Acquirer:
         self, hold: ClientHold, call: AcquireCall, takeover: Takeover | None
     ) -> bool:
         """Let a nested reader enter `hold` with a grant of its own. Return False if the lock does not admit it."""
-        printed, plain = list_printed_keys(call.keys), list_plain_keys(call.keys)
-        if not (hold.admits_reader_of(printed) or hold.admits_reader_of(plain)):
+        if not hold.admits_reader_of(list_printed_keys(call.keys)):
             return False
         return _try_to_enter(hold, call, takeover, self._build_grant(hold, call))
 
@@ -242,11 +240,39 @@ class Acquirer:
     ) -> ClientHold:
         """Acquire the keys that have no lender. The new lock becomes a user of its lenders, so they last as long as it does."""
         rest = tuple(key for key in call.keys if key not in lenders)
-        hold = await self._reuse_or_request(replace(call, keys=rest), takeover)
+        twins = map_twins(call.keys)
+        added = {twin for key, twin in twins.items() if key in lenders and twin not in twins}
+        hold = None
+        if not added.isdisjoint(rest):
+            # A waiter for such a twin also waits for its printed key, and so for this transaction.
+            try:
+                hold = await AcquireLoop(
+                    self.steps, replace(call, keys=rest), takeover, may_queue=False
+                ).run()
+            except NotAcquired as refusal:
+                if refusal.code not in _TEMPORARY_CODES:
+                    raise
+                if not await self._has_rival(added.intersection(rest), call.options):
+                    keys = {key: key if twin in added else twin for key, twin in twins.items()}
+                    return await self._reuse_or_request(
+                        replace(call, keys=add_twins(keys)), takeover
+                    )
+        hold = hold or await self._reuse_or_request(replace(call, keys=rest), takeover)
         for lender in lenders.values():
             hold.borrow_from(lender)
         _show_borrowed_keys(hold.find_grant(call.user), call.keys, lenders)
         return hold
+
+    async def _has_rival(self, keys: set[str], options: LockOptions) -> bool:
+        """Return whether any of `keys` has a holder that excludes a lock with `options`, or cannot be read."""
+        for key in keys:
+            final = await self._requester.send_with_place(ReadLocksBody(key), CONTINUING)
+            if final.response.code is not None:
+                return True
+            holders = parse_lock_info(final.response.body).holders
+            if any("exclusive" in (each.mode, options.mode) for each in holders):
+                return True
+        return False
 
     def _enter_own_hold(
         self, call: AcquireCall, takeover: Takeover | None, lenders: dict[str, ClientHold]

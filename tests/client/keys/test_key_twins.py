@@ -4,6 +4,7 @@ import asyncio
 import enum
 import pickle
 from collections import OrderedDict, UserDict
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -18,10 +19,11 @@ import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.keys.key_templates import KeyTemplates
-from kit.waiting import until
+from kit.waiting import block_until, until
 
 BERLIN, PLUS_ONE = ZoneInfo("Europe/Berlin"), timezone(timedelta(hours=1))
 Region = enum.Enum("Region", {"EU": "eu"}, type=str)
@@ -284,7 +286,7 @@ def test_nested_call_with_an_equal_argument_runs_under_its_printed_key(clients, 
         assert hf.list_locks().locks == ()
 
 
-@pytest.mark.parametrize(("outer", "inner"), [("1.0", 1.0), (1, 1.0), (1.0, 1)])
+@pytest.mark.parametrize(("outer", "inner"), [("1.0", 1.0), (1.0, 1.0), (1.0, 1)])
 @pytest.mark.parametrize(
     "options", [{"reentrant": True}, {"mode": "shared"}], ids=["reentrant", "reader"]
 )
@@ -310,6 +312,40 @@ async def test_nested_call_passes_a_writer_that_waits_for_its_outer_lock(
 
     async with asyncio.timeout(30):
         await asyncio.gather(*await nest(outer, nest_behind_a_writer))
+
+
+@pytest.mark.parametrize(
+    "options", [{"reentrant": True}, {"mode": "shared"}], ids=["reentrant", "reader"]
+)
+def test_nested_call_never_runs_without_its_printed_key(clients, options):
+    """The waiter does not wait for the outer lock, so it could get the printed key while the nested call runs."""
+    hf, rival = clients
+    with ThreadPoolExecutor(1) as pool, hf.lock("busy"):
+        waiter = pool.submit(under, rival, 0, templates=["orders/1.0", "busy"], wait=30)
+        block_until(lambda: hf.read_lock("orders/1.0").waiters)
+        with pytest.raises(holdfast.NotAcquired):
+            under(hf, 1, partial(under, hf, 1.0, **options), **options)
+    assert waiter.result().key == "orders/1.0"
+
+
+@pytest.mark.parametrize("templates", ["orders/{number}", ["orders/{number}", "lines/{number}"]])
+def test_transaction_that_has_the_printed_key_passes_a_waiter_for_the_twin(clients, templates):
+    hf, rival = clients
+    with ThreadPoolExecutor(1) as pool, Session() as session, session.begin():
+        with hf.lock("orders/1.0", transaction=session):
+            waiter = pool.submit(under, rival, 1.0, wait=30)
+        block_until(lambda: hf.read_lock("orders/1").waiters)
+        assert under(hf, 1.0, templates=templates, transaction=session).key == "orders/1.0"
+        assert not waiter.done()
+    assert waiter.result().key == "orders/1.0"
+
+
+def test_transaction_that_has_the_printed_key_still_needs_the_twin(clients):
+    hf, rival = clients
+    with Session() as session, session.begin(), hf.lock("orders/1.0", transaction=session):
+        with rival.lock("orders/1"), pytest.raises(holdfast.NotAcquired):
+            under(hf, 1.0, transaction=session)
+        assert under(hf, 1.0, partial(rival.is_locked, "orders/1"), transaction=session)
 
 
 def test_call_whose_twins_exceed_the_limit_of_a_request_is_told_so(clients):
