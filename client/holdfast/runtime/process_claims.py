@@ -15,6 +15,7 @@ import errno
 import functools
 import hashlib
 import os
+import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
@@ -93,31 +94,37 @@ _scope_of_new_clients: Final[ContextVar[ClaimScope | None]] = ContextVar(
 
 
 class ProcessClaim:
-    """The right of one process to grant the locks of the in-memory store `name`."""
+    """The right of one process to grant the locks of the in-memory store `name`. Garbage collection gives it up."""
 
     def __init__(self, name: str) -> None:
         self.name: Final = name
-        self._scope = _scope_of_new_clients.get() or ClaimScope()
+        shared = _scope_of_new_clients.get()
+        self._scope = shared or ClaimScope()
         digest = hashlib.blake2b(
             ascii(name).encode(), key=self._scope.id, digest_size=_OFFSET_BYTES
         )
         self._offset = int.from_bytes(digest.digest())
+        if shared is None:  # otherwise another client may rely on the same byte
+            finalizer = weakref.finalize(
+                self, _try_lock, self._scope.file, self._offset, is_locked=False
+            )
+            finalizer.atexit = False  # a thread may hold a lock until the process ends
 
     def try_take(self) -> bool:
         """Take the claim for this process, or keep it. Return False if another process has it."""
-        return self._scope.is_exempt() or self._try_lock(is_locked=True)
+        return self._scope.is_exempt() or _try_lock(self._scope.file, self._offset, is_locked=True)
 
     def release(self) -> None:
         """Give the claim up, if this process has it."""
-        self._try_lock(is_locked=False)
+        _try_lock(self._scope.file, self._offset, is_locked=False)
 
-    def _try_lock(self, *, is_locked: bool) -> bool:
-        file = self._scope.file
-        if file is None or not file.is_open():
-            return True
-        command = fcntl.LOCK_EX | fcntl.LOCK_NB if is_locked else fcntl.LOCK_UN
-        try:
-            fcntl.lockf(file.descriptor, command, 1, self._offset)
-        except OSError as error:  # any other error is no evidence of another process
-            return error.errno not in (errno.EACCES, errno.EAGAIN)
+
+def _try_lock(file: _ClaimFile | None, offset: int, *, is_locked: bool) -> bool:
+    if file is None or not file.is_open():
         return True
+    command = fcntl.LOCK_EX | fcntl.LOCK_NB if is_locked else fcntl.LOCK_UN
+    try:
+        fcntl.lockf(file.descriptor, command, 1, offset)
+    except OSError as error:  # any other error is no evidence of another process
+        return error.errno not in (errno.EACCES, errno.EAGAIN)
+    return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import multiprocessing
 import os
 import sys
@@ -100,6 +101,25 @@ def check_daemons() -> None:
         os.closerange(3, 256)
         os._exit(0 if hf.acquire_lock("k") else 1)
     assert os.waitpid(child, 0)[1] == 0
+
+
+def check_collected_client() -> None:
+    """The parent drops its client without closing it. A claim that stayed would also slow down each later one."""
+    clients = [holdfast.connect("memory://")]
+
+    async def lock() -> None:
+        async with clients[0].lock("k"):
+            pass
+
+    asyncio.run(lock())
+    dropped = FORK.Event()
+    child = FORK.Process(target=lambda: (dropped.wait(ANSWER_SECONDS), asyncio.run(lock())))
+    child.start()
+    clients.clear()
+    gc.collect()
+    dropped.set()
+    child.join()
+    assert child.exitcode == 0
 
 
 def check_celery() -> None:

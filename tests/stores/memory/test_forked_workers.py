@@ -14,7 +14,16 @@ PROGRAM = Path(__file__).with_name("fork_program.py")
 
 
 @pytest.mark.parametrize(
-    "check", ["clients", "parent_that_locks", "daemons", "celery", "django", "starlette"]
+    "check",
+    [
+        "clients",
+        "parent_that_locks",
+        "daemons",
+        "collected_client",
+        "celery",
+        "django",
+        "starlette",
+    ],
 )
 def test_second_process_is_refused_and_a_single_one_locks(check: str) -> None:
     command = [sys.executable, str(PROGRAM), check]
