@@ -125,8 +125,8 @@ class Session:
         self._holds: dict[ClientHold, None] = {}
         self._cleaning: dict[ClientHold, asyncio.Task[None]] = {}
         """The ended holds whose release or cancel is not acknowledged yet, each with the task that sends it."""
-        self._unlisted_forces: dict[int, float] = {}
-        """The forced tokens that their holders' own calls have taken off the store's list since the last renewal, and when."""
+        self._counted_forces: dict[int, float] = {}
+        """The forced tokens that count towards the store's next list although it may lack them, and when each was last seen."""
         self._acknowledged_cleanups = 0
         self._is_store_silent = False
         """Whether no such task has succeeded during the last wait for one on this event loop, or since."""
@@ -514,7 +514,7 @@ class Session:
         """Act on what the response to a request about `hold`, such as its release, says about the session."""
         self.end_if_cluster_ended_it(response)
         if response.code == wire.Code.NOT_HELD and decode_problem(response.body).ended == "forced":
-            self._unlisted_forces[hold.token] = self._now()
+            self._counted_forces[hold.token] = self._now()
 
     def handle_forced_list(
         self, tokens: Collection[int], asked_at: float, *, is_pushed: bool = False
@@ -527,19 +527,24 @@ class Session:
             0.0 s   an operator ends 1,100 holds; the list keeps the last 1,000
             0.1 s   one of those holders releases its lock
             1.0 s   a renewal lists 999 tokens
+
+        So may a release that has no response yet. If those could fill the list, the count continues at the next renewal.
         """
-        unlisted = self._unlisted_forces.copy()
-        if not (tokens or unlisted):
+        earlier = self._counted_forces.copy()
+        if not (tokens or earlier):
             return
-        for token, learned_at in unlisted.items():
-            if learned_at < asked_at:
-                del self._unlisted_forces[token]
         self.handle_forced_releases(tokens, is_pushed=is_pushed)
-        is_full = (
-            len({*tokens, *unlisted, *self._list_releases_in_transit()})
-            >= wire.REPORTED_FORCED_TOKENS_MAX
-        )
-        if is_full and not getattr(self.requester.transport, "finds_missing_holds", False):
+        # In this order, because a release is counted before it leaves the transit.
+        in_transit = self._list_releases_in_transit()
+        forced, count_max = {*tokens, *self._counted_forces.copy()}, wire.REPORTED_FORCED_TOKENS_MAX
+        finds_all = getattr(self.requester.transport, "finds_missing_holds", False)
+        if finds_all or len(forced | in_transit) < count_max:
+            for token, counted_at in earlier.items():
+                if counted_at < asked_at:
+                    del self._counted_forces[token]
+        elif len(forced) < count_max:
+            self._counted_forces.update(dict.fromkeys(tokens, self._now()))
+        else:
             self.end(TOO_MANY_FORCED_MESSAGE)
 
     def _list_releases_in_transit(self) -> set[int]:

@@ -12,8 +12,10 @@ import pytest
 import holdfast
 from holdfast import wire
 from holdfast.connection.transport import Response
+from holdfast.protocol.bodies import ReleaseBody
 from holdfast.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_off
 from holdfast.table.rules import operator_rules
+from holdfast.testing.link import FaultInjectingTransport
 
 
 async def test_renewal_backs_off_after_transient_refusal(clock: Any) -> None:
@@ -85,3 +87,35 @@ async def test_every_forced_holder_is_told_although_the_list_is_limited(
         assert await operator.is_locked("bystander") != is_list_full
         async with hf.lock("shards/0") as grant:
             assert not grant.is_lost
+
+
+@pytest.mark.parametrize("are_forced", [False, True])
+async def test_releases_in_transit_fill_the_list_only_if_their_holds_were_forced(
+    holdfast_cluster: Any, monkeypatch: pytest.MonkeyPatch, are_forced: bool
+) -> None:
+    """The list has room for four tokens. A renewal lists one, while the responses to three releases are on their way."""
+    for module in (wire, operator_rules):
+        monkeypatch.setattr(module, "REPORTED_FORCED_TOKENS_MAX", 4)
+    send_once, may_arrive = FaultInjectingTransport.send_once, asyncio.Event()
+
+    async def delay_releases(transport: Any, endpoint: str, request: Any, **options: Any) -> Any:
+        response = await send_once(transport, endpoint, request, **options)
+        if isinstance(request, ReleaseBody):
+            await may_arrive.wait()
+        return response
+
+    monkeypatch.setattr(FaultInjectingTransport, "send_once", delay_releases)
+    async with holdfast_cluster as cluster:
+        hf, operator = cluster.connect(ttl=9.0), cluster.connect()
+        bystander = await hf.lock("bystander").acquire()
+        locks = [hf.lock(f"shards/{number}") for number in range(4)]
+        grants = [await each.acquire() for each in locks]
+        for grant in grants if are_forced else grants[:1]:
+            await operator.force_release(grant.key, reason="rebalance", operator="test")
+        releases = asyncio.gather(*(each.release() for each in locks[1:]), return_exceptions=True)
+        await cluster.advance(3.5)
+        may_arrive.set()
+        assert grants[0].is_lost
+        await releases
+        await cluster.advance(3.5)
+        assert bystander.is_lost == are_forced
