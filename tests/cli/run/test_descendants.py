@@ -134,6 +134,25 @@ async def test_children_that_the_command_has_inherited_are_not_awaited(line):
         assert not has_ended(earlier)
 
 
+@pytest.mark.parametrize("group", [None, 0], ids=["the program's group", "another group"])
+async def test_stopped_leftover_is_hung_up_instead_of_keeping_the_key_for_ever(group):
+    code = f"""
+import os, signal, subprocess
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+leftover = subprocess.Popen(["sleep", "120"], process_group={group})
+leftover.send_signal(signal.SIGSTOP)
+os.waitpid(leftover.pid, os.WUNTRACED)
+"""
+    words = [sys.executable, "-m", "holdfast", "lock", "k", sys.executable, "-c", code]
+    command = await asyncio.create_subprocess_exec(*words, start_new_session=True)  # no terminal
+    try:
+        assert await asyncio.wait_for(command.wait(), WITHIN_SECONDS) == 0
+    finally:
+        if command.returncode is None:
+            command.kill()
+        await command.wait()
+
+
 async def test_daemon_is_reaped_so_that_the_program_sees_its_end():
     script = "pid=$(setsid -f sh -c 'echo $$'); while kill -0 $pid; do sleep 0.01; done"
     async with start("lock", script) as command:

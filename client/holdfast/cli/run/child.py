@@ -194,6 +194,7 @@ async def _wait_for_leftovers(
             stop.set_result(number)
 
     async def wait_with_witness() -> None:
+        stopper.descendants.hang_up_stopped_orphans(group if relay.terminal.exists else None)
         if list_running(group):
             with Witness(note_child_signal) as witness:
                 witness.join(group)

@@ -88,6 +88,22 @@ class Descendants:
         for group in self.groups - nested:
             signal_group(group, number)
 
+    def hang_up_stopped_orphans(self, spared_group: int | None) -> None:
+        """Send SIGHUP and SIGCONT to each group with a stopped member that no descendant outside the group can resume.
+
+        The system does so when a group becomes orphaned, but none does while a subreaper in its session adopts the members.
+        """
+        found = self.find()
+        stopped = {each.group for each in found.values() if each.state == "T"}
+        supervised = {
+            each.group
+            for each in found.values()
+            if each.parent in found and found[each.parent].group != each.group
+        }
+        for group in stopped - supervised - {spared_group}:
+            signal_group(group, signal.SIGHUP)
+            signal_group(group, signal.SIGCONT)
+
     def _kill(self) -> None:
         """Kill the known groups before any look, which could delay that beyond the lease's end."""
         killed: set[int] = set()
