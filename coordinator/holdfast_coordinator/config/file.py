@@ -128,6 +128,13 @@ class _StrictYamlLoader(yaml.SafeLoader):
         _measure(node, {})
         return super().construct_document(node)
 
+    def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
+        """Build one value. PyYAML raises no error of its own for some values that do not fit their tag, such as `!!bool x`."""
+        try:
+            return super().construct_object(node, deep)
+        except LookupError, AttributeError:
+            _refuse(node, "this value does not fit its tag; delete the word that begins with !!")
+
 
 def _measure(node: yaml.Node, sizes: dict[yaml.Node, int]) -> int:
     """Return the least number of characters that `node` would take with its aliases and merges written out.
@@ -187,7 +194,7 @@ def parse_yaml(path: Path, text: str) -> Any:
         _reject_invisible_characters(path, text, None if mark is None else mark.line)
         line, column, detail = yaml_errors.describe_yaml_error(error, text)
         raise ConfigError(path, column, f"is not valid YAML: {detail}", line) from None
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
+    except (yaml.YAMLError, ValueError, OverflowError, RecursionError) as error:
         _reject_invisible_characters(path, text, None)
         detail = str(error).splitlines()[0] if str(error) else type(error).__name__
         raise ConfigError(path, "", f"is not valid YAML: {detail}") from None

@@ -114,3 +114,9 @@ def test_ordinary_anchors_and_merges_are_accepted(tmp_path: Path) -> None:
     load(file, {})
     merged = parse_yaml(file, file.read_text())["quotas"][1]
     assert merged == {"prefix": "b/", "holds": 5}
+
+
+@pytest.mark.parametrize("value", ["!!bool x", "!!timestamp x", '!!float ""', r'"\UFFFFFFFF"'])
+def test_value_that_pyyaml_cannot_build_is_a_configuration_error(tmp_path, value):
+    with pytest.raises(ConfigError, match="is not valid YAML"):
+        parse_yaml(tmp_path, f"nodes: {value}")
