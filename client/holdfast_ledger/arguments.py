@@ -49,7 +49,8 @@ def resolve_keys_and_fence(
     if fence is None:
         raise TypeError(
             "a fence must be an integer, not None: pass a grant, or a key and its fence. If the fence is missing because "
-            "the lock was lost, release it and deliver the message again; call `grant_of` once, right after `acquire_lock`, and keep the grant"
+            "the lock was lost, release it and deliver the message again; call `grant_of` once, right after `acquire_lock`, "
+            "and keep the grant"
         )
     return keys, checked_fence(fence)
 
