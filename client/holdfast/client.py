@@ -61,7 +61,7 @@ from holdfast.runtime.mistakes import (
     refuse_plain_with,
 )
 from holdfast.sessions import by_key
-from holdfast.sessions.callers import find_origin
+from holdfast.sessions.callers import Origin, find_origin
 from holdfast.sessions.holds import HoldRegistry
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
@@ -643,7 +643,8 @@ class AsyncClient(ClusterCalls):
             if the release is still being retried in the background.
         """
         holds, origin = self._current_core().holds, find_origin(find_running_task())
-        return self._release_lock(key, by_key.prepare_release(holds, key, origin, failed=failed))
+        use = by_key.prepare_release(holds, key, origin, failed=failed)
+        return self._release_lock(key, origin, use)
 
     def grant_of(self, key: str) -> AsyncGrant | None:
         """Look up the grant of the client's `acquire_lock` of a key, for example to read its fence.
@@ -732,9 +733,9 @@ class AsyncClient(ClusterCalls):
             return False
         return True
 
-    async def _release_lock(self, key: str | Grant, use: by_key.Use | str) -> bool:
+    async def _release_lock(self, key: str | Grant, origin: Origin, use: by_key.Use | str) -> bool:
         if isinstance(use, str):
-            by_key.log_nothing_released(key, use)
+            by_key.log_nothing_released(key, origin, use)
             return False
         self._current_core()  # a new loop resumes the sessions before the hold changes
         return await use.hold.release_use(use.user)

@@ -121,6 +121,7 @@ class SharableLock(ActsWhenUsed):
     _keys: tuple[str, ...]
     _options: LockOptions
     _prune_at = 0
+    _has_refused = False
 
     def _begin_block(self) -> LockEntry:
         """Create the use of a block. If the object may be shared, list it in the caller's context, where its exit finds it."""
@@ -179,8 +180,14 @@ class SharableLock(ActsWhenUsed):
         self._prune_at = 2 * len(self._entries)
 
     def _note_refusal(self, origin: Origin) -> None:
+        self._has_refused = True
         for caller in origin.own:
             caller.note_failure(self._get_claims().scope, self._keys[:1])
+
+    def _forget_refusal(self, origin: Origin) -> None:
+        """Let a caller whose block has got the lock release other callers' uses again."""
+        for caller in origin.own:
+            caller.note_grant(self._get_claims().scope, self._keys[:1])
 
     def _prepare_release(self, origin: Origin, caller: object, *, failed: bool) -> LockEntry | None:
         """Return the use that `release` ends: the caller's own newest acquire, or else a lost one, or else the oldest.
@@ -291,6 +298,8 @@ class Lock[G: Grant](SharableLock):
         self, caller: object, origin: Origin, entry: LockEntry, wait: Duration | Inherited | None
     ) -> G:
         task = asyncio.current_task()
+        if task is not caller and entry.claim is not None:
+            entry.claim.add_acquirers(find_origin(task))
         caller = caller or task
         try:
             grant = await self.__aenter__(entry, override_wait(self._options, wait))
@@ -344,6 +353,8 @@ class Lock[G: Grant](SharableLock):
         try:
             self._entries[entry] = None
             entry.cancelling_before = task.cancelling()
+            if self._has_refused and entry.is_block:
+                self._forget_refusal(find_origin(task))
             return entry.hold.find_grant(entry)  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
         except BaseException:  # from a signal handler
             self._entries.pop(entry, None)

@@ -398,14 +398,15 @@ class Client(BlockingClusterCalls, GuardedBlock["LoopThread"]):
     @share_docstring(AsyncClient.release_lock)
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
         """Release a lock that `acquire_lock` acquired, from any thread or signal handler."""
+        origin = find_blocking_origin()
         if (thread := self._loop_thread_if_running()) is None:
             is_child = self._is_child
             reason = by_key.NOT_HELD_AFTER_FORK_MESSAGE if is_child else by_key.NOT_HELD_MESSAGE
-            by_key.log_nothing_released(key, reason)
+            by_key.log_nothing_released(key, origin, reason)
             return False
-        use = by_key.prepare_release(thread.core.holds, key, find_blocking_origin(), failed=failed)
+        use = by_key.prepare_release(thread.core.holds, key, origin, failed=failed)
         if isinstance(use, str):
-            by_key.log_nothing_released(key, use)
+            by_key.log_nothing_released(key, origin, use)
             return False
         return thread.driver.release_use(use.hold, use.user)
 

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, cast
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.sessions.context_holds import newest_record
-from holdfast.sessions.pool_jobs import find_job_of
+from holdfast.sessions.pool_jobs import PoolJob
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions
@@ -92,6 +92,7 @@ def _should_share_holder(hold: ClientHold, options: LockOptions, job: object) ->
         return True
     if hold.kept is not None:
         return hold.is_attempt  # otherwise another job must name the transaction to share its lock
-    if (earlier := find_job_of(hold)) is not None and earlier.has_left_its_context():
+    mark = hold.context_mark
+    if mark is not None and PoolJob(hold.job, mark).has_left_its_context():
         return False
     return options.reentrant or not (options.wait_seconds > 0 or options.is_reader)

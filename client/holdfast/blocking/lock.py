@@ -110,6 +110,8 @@ class BlockingLock[G: Grant](SharableLock, GuardedBlock[LockEntry]):
         if use is None:
             raise RuntimeError("the lock was not entered")
         del self._entries[use]
+        if self._has_refused and use.is_block:  # only now, because no call may follow the grant
+            self._forget_refusal(find_blocking_origin())
         use.driver.exit_block(use.hold, use, error)
 
     def _finish_use(self, use: LockEntry, error: BaseException | None) -> None:

@@ -215,31 +215,39 @@ def _explain_missing_claim(holds: HoldRegistry, key: str, origin: Origin) -> str
     for caller in callers:
         if caller.has_failed(scope, key):
             return REFUSED_CALLER_MESSAGE
-    others = [_find_live_hold(each, key) for each in list_registries() if each is not holds]
-    if [each for each in others if each is not None and each.remaining() > 0.0]:
-        return HELD_BY_OTHER_CLIENT_MESSAGE
-    for caller in callers:
-        if caller.has_released(CLOSED_CLIENTS, key):
-            return CLOSED_EARLY_MESSAGE
         if caller.has_released(scope, key):
             return NOT_HELD_MESSAGE
     is_suspect = hash(key) in holds.refused_keys.copy()  # other threads append to it
     return RELEASED_BY_REFUSED_MESSAGE if is_suspect else NOT_HELD_MESSAGE
 
 
-def log_nothing_released(key: str | Sequence[str] | Grant, reason: str) -> None:
+def log_nothing_released(key: str | Sequence[str] | Grant, origin: Origin, reason: str) -> None:
     """Log why `release_lock` returns False.
 
     Call it on the caller's thread, where a signal handler may have interrupted the logger while it held its lock.
     """
     if not reason:
         return
-    if reason == NOT_HELD_MESSAGE and isinstance(key, Grant):
-        if key.remaining() > 0.0:
-            reason = HELD_BY_OTHER_CLIENT_MESSAGE
-        elif hold_of(key).find_loss_code() is LossCode.CLOSED:
-            reason = CLOSED_EARLY_MESSAGE
+    if reason == NOT_HELD_MESSAGE and _is_held_by_any_client(key):
+        reason = HELD_BY_OTHER_CLIENT_MESSAGE
+    elif reason == NOT_HELD_MESSAGE and _is_ended_by_close(key, origin):
+        reason = CLOSED_EARLY_MESSAGE
     log.warning("release_lock(%s) has released nothing: %s", _describe_argument(key), reason)
+
+
+def _is_held_by_any_client(key: str | Sequence[str] | Grant) -> bool:
+    if isinstance(key, Grant):
+        return key.remaining() > 0.0
+    if not isinstance(key, str):
+        return False
+    found = [_find_live_hold(each, key) for each in list_registries()]
+    return any(hold is not None and hold.remaining() > 0.0 for hold in found)
+
+
+def _is_ended_by_close(key: str | Sequence[str] | Grant, origin: Origin) -> bool:
+    if isinstance(key, Grant):
+        return hold_of(key).find_loss_code() is LossCode.CLOSED
+    return isinstance(key, str) and origin.has_no_lock(CLOSED_CLIENTS, key)
 
 
 def _describe_argument(key: str | Sequence[str] | Grant) -> str:

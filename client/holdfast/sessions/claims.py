@@ -15,23 +15,38 @@ A signal handler may release a lock, so nothing here has a mutex. Each change is
 
 from __future__ import annotations
 
+import abc
 import contextlib
+import itertools
 import math
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import LossCode
+from holdfast.keys.key_validation import describe_keys
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from holdfast.runtime.call_sites import CallSite
-    from holdfast.sessions.callers import Origin
-    from holdfast.sessions.claim_tables import ClaimTable
+    from holdfast.sessions.callers import Caller, Origin
     from holdfast.sessions.hold import ClientHold
 
 CLOSED_CLIENTS: Final = 0
 """The scope in which a caller remembers the keys of its locks that the closing of a client has ended."""
+LOST_CLAIMS_MAX: Final = 100_000
+"""The number of lost locks that a table remembers. A program may let all its locks run out, and never release one."""
+FORGOTTEN_CLAIMS_PER_LINE: Final = 10_000
+"""The number of lost locks beyond that limit for which one error is logged."""
+
+FORGOTTEN_MESSAGE: Final = (
+    "more than %d lost locks were never released, so the client forgets the oldest, now that of %s, from %s. A late release of "
+    "a forgotten lock can free its successor's; release every lock in a `finally`"
+)
+
+_scopes: Final = itertools.count(1)
 
 
 class Claim:
@@ -62,7 +77,7 @@ class Claim:
     ) -> None:
         self.table: Final = table
         self.keys: Final = keys
-        self.acquirers: Final = origin.own
+        self.acquirers: tuple[Caller, ...] = origin.own
         self.site: Final = site
         self.hold: ClientHold | None = None
         """The lock, while it is held. A lost one is dropped, because it refers to its caller's task and context."""
@@ -81,6 +96,10 @@ class Claim:
     def claim(self) -> Claim:
         """This claim, under the name by which `claim_of` reads that of any user."""
         return self
+
+    def add_acquirers(self, origin: Origin) -> None:
+        """Count the task that awaits this call as its acquirer too, besides the one that has made it."""
+        self.acquirers += origin.own
 
     def may_have_to_wait(self) -> bool:
         """Return whether this call has met another claim, or one whose lock is lost is in its way."""
@@ -153,6 +172,51 @@ class Claim:
         """Return who has made the call and where, for a log message."""
         name = self.acquirers[-1].name
         return name if self.site is None else f"{name} at {self.site.file}:{self.site.line}"
+
+
+class ClaimTable(abc.ABC):
+    """The claims that exclude each other. Only the lost ones are limited, because the store limits the others."""
+
+    release_name: str
+    """The call that ends a claim, for messages."""
+
+    def __init__(self) -> None:
+        self.scope: Final = next(_scopes)
+        """The number under which a `Caller` remembers its calls to this table."""
+        self._lost: OrderedDict[Claim, None] = OrderedDict()
+        self._forgotten_count = 0
+
+    @abc.abstractmethod
+    def add(self, claim: Claim) -> Claim | None:
+        """Add `claim`. If another one is in its way, return that; `claim` must then be removed."""
+
+    @abc.abstractmethod
+    def has(self, claim: Claim) -> bool:
+        """Return whether `claim` has been added, and not removed."""
+
+    @abc.abstractmethod
+    def find_lost_obstacle(self, claim: Claim) -> Claim | None:
+        """Return a claim that is in the way of `claim`, and whose lock is known to be lost."""
+
+    @abc.abstractmethod
+    def note_release(self, claim: Claim, callers: Iterable[Caller]) -> None:
+        """Tell the guard that `callers` have released `claim`, which is their own."""
+
+    def remove(self, claim: Claim) -> None:
+        """Remove `claim`, if it is there."""
+        self._lost.pop(claim, None)
+
+    def add_lost(self, claim: Claim) -> None:
+        """Record that the lock of `claim` is lost. Beyond the limit, end the oldest such claim."""
+        self._lost[claim] = None
+        if len(self._lost) <= LOST_CLAIMS_MAX:
+            return
+        oldest, _ = self._lost.popitem(last=False)
+        oldest.end()
+        if self._forgotten_count % FORGOTTEN_CLAIMS_PER_LINE == 0:
+            keys = describe_keys(oldest.keys)
+            log.error(FORGOTTEN_MESSAGE, LOST_CLAIMS_MAX, keys, oldest.describe_acquire())
+        self._forgotten_count += 1
 
 
 def claim_of(user: object) -> Claim | None:

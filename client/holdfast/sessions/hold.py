@@ -13,7 +13,6 @@ from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import describe_keys
 from holdfast.runtime.forks import count_forks
-from holdfast.sessions.claims import Claim, claim_of
 from holdfast.sessions.handover import END, Handover
 from holdfast.sessions.reentries import is_block
 
@@ -304,7 +303,7 @@ class ClientHold(Handover):
     @property
     def is_manual(self) -> bool:
         """Whether the lock was taken with `acquire_lock`, so that `release_lock(key)` can release it."""
-        return Claim in map(type, list(self.users))
+        return bool([each for each in list(self.users) if getattr(each, "claim", None) is each])
 
     @property
     def is_active(self) -> bool:
@@ -413,7 +412,7 @@ class ClientHold(Handover):
             if self.outcome not in ("no_effect", "unused") and is_work_failure(error):
                 self.mark_failed()
         users.pop(user, None)
-        if (claim := claim_of(user)) is not None:
+        if (claim := getattr(user, "claim", None)) is not None:
             claim.end()
         if self.reentries is not None:
             self._forget_user(self.reentries, user, is_kept=is_kept)
@@ -462,7 +461,7 @@ class ClientHold(Handover):
         """Undo `enter` for a `user` that ran no code, and give the lock up if no user is left. Call `Session.clean_up` next."""
         self._mark_unused(user)
         self.users.pop(user, None)
-        if (claim := claim_of(user)) is not None:
+        if (claim := getattr(user, "claim", None)) is not None:
             claim.end()
         if self.reentries is not None:
             self._forget_user(self.reentries, user, is_kept=False)

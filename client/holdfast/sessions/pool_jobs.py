@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import contextvars
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from holdfast.runtime.contexts import find_pool_job
-
-if TYPE_CHECKING:
-    from holdfast.sessions.hold import ClientHold
 
 _probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
 """A variable that is set only for its token, which the same context accepts, and none of its copies."""
@@ -45,9 +42,3 @@ class PoolJob(NamedTuple):
         context, and carries the records back, so a job that finds a record there does continue that call.
         """
         return self.context.is_current() and find_pool_job() is not self.identity
-
-
-def find_job_of(hold: ClientHold) -> PoolJob | None:
-    """Return the job of a thread pool that has acquired `hold`, or None."""
-    identity, context = hold.job, hold.context_mark
-    return None if identity is None or context is None else PoolJob(identity, context)

@@ -98,9 +98,10 @@ def stale_greenlet_frees_no_live_lock(hf: Client) -> None:
 
     assert acquire()
     hf.force_release(key("stale"), reason="the provider hangs", operator="on call")
-    assert acquire()
+    assert not acquire()
+    waiter = gevent.spawn(hf.acquire_lock, key("stale"), 60)
     assert not hf.release_lock(key("stale"))
-    assert hf.is_locked(key("stale"))
+    assert waiter.get()
     assert hf.release_lock(key("stale"))
 
 

@@ -333,12 +333,12 @@ class TestKeywordPlaceholders:
 class TestReentry:
     """Tests of `reentrant=True`, which the client implements without involving the cluster."""
 
-    async def test_same_task_reenters_with_same_grant(self, kit: Any) -> None:
+    async def test_same_task_reenters_with_the_same_token(self, kit: Any) -> None:
         hf = kit.client()
         async with hf.lock(["a", "b"]) as outer:
             asked = len(kit.cluster.seen)
             async with hf.lock("a", reentrant=True) as inner:
-                assert inner is outer
+                assert inner.token == outer.token
             assert set(kit.cluster.holds) == {"a", "b"}
             assert len(kit.cluster.seen) == asked
             with pytest.raises(holdfast.NotAcquired):

@@ -92,8 +92,8 @@ def test_release_inside_a_reentrant_block_keeps_the_lock_until_the_outer_block_e
     holdfast_cluster,
 ):
     hf = holdfast_cluster.connect_sync()
-    with hf.lock("k") as grant:
-        with hf.lock("k", reentrant=True):
+    with hf.lock("k"):
+        with hf.lock("k", reentrant=True) as grant:
             assert hf.release_lock(grant)
         assert list(holdfast_cluster.held()) == ["k"]
     assert holdfast_cluster.held() == {}

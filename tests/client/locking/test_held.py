@@ -168,6 +168,7 @@ async def test_lock_reacquired_after_loss_is_releasable_by_key(
         with pytest.raises(holdfast.LockLost):
             await lost.checkpoint("late")
     assert client.grant_of("k") is None
+    assert await client.release_lock("k") is False
     kit.cluster.give("k")
     assert await client.acquire_lock("k")
     grant = client.grant_of("k")

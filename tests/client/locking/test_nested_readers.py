@@ -303,7 +303,7 @@ async def test_lock_whose_last_user_has_left_cannot_be_entered_again(
 ) -> None:
     """That user may be on another thread, between leaving the lock and releasing it."""
     hold = hold_of(await hf.shared("k").acquire())
-    outer, inner = hold.innermost_user(), object()
+    outer, inner = hold.find_user(hold.grant), object()
     assert hold.enter_again(inner)
     assert not hold.leave(outer)
     assert hold.leave(inner)

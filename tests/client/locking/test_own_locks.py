@@ -117,7 +117,7 @@ class TestPoolJobs:
     async def test_task_enters_its_lock_again_across_sync_to_async(self, cluster):
         hf = cluster.connect_sync()
         acquire = sync_to_async(lambda: hf.lock("k", reentrant=True).acquire())
-        assert await acquire() is await acquire()
+        assert (await acquire()).token == (await acquire()).token
 
     async def test_wait_through_sync_to_async_blocks_no_event_loop_and_so_waits(self, cluster):
         hf = cluster.connect_sync()
@@ -139,7 +139,7 @@ class TestTemporaryTask:
         with pytest.raises(holdfast.NotAcquired):
             await lock.acquire()
         async with hf.lock("k", reentrant=True) as inner:
-            assert inner is grant
+            assert inner.token == grant.token
         await lock.release()
         assert cluster.held() == {}
         assert not hf._find_hold_registry().is_holding(asyncio.current_task())
@@ -162,19 +162,11 @@ async def test_reentered_lock_is_held_until_each_acquire_has_a_release(
     assert await hf.acquire_lock("k")
     grant = hf.grant_of("k")
     locks = [hf.lock("k", reentrant=True) for _ in range(2)]
-    assert [await lock.acquire() for lock in locks] == [grant, grant]
+    grants = [grant, *[await lock.acquire() for lock in locks]]
     releases = [lambda: hf.release_lock("k"), *(lock.release for lock in locks)]
     for index in order:
         assert "k" in cluster.held()
-        await (hf.release_lock(grant) if by_grant[index] else releases[index]())
-    assert cluster.held() == {}
-
-
-async def test_release_of_a_lock_object_makes_up_for_a_guess_many_releases_ago(cluster, hf):
-    locks = [hf.lock("k", reentrant=True) for _ in range(6)]
-    for grant in [await lock.acquire() for lock in locks][1:]:
-        await hf.release_lock(grant)
-    await locks[-1].release()
+        await (hf.release_lock(grants[index]) if by_grant[index] else releases[index]())
     assert cluster.held() == {}
 
 

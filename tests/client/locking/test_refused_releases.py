@@ -69,7 +69,7 @@ def use_decorator(hf, work):
 
 
 def use_reentrant_blocks(hf, work):
-    with hf.lock("k", reentrant=True), hf.lock("k", reentrant=True) as grant:
+    with hf.lock("k", reentrant=True) as grant, hf.lock("k", reentrant=True):
         work(grant)
 
 

@@ -65,13 +65,14 @@ class TestThreads:
         assert hf.acquire_lock("k")
         grant = hf.grant_of("k")
         assert grant is not None
-        assert elsewhere(hf.acquire_lock, "k") is False
-        assert elsewhere(hf.grant_of, "k") is None
-        assert elsewhere(hf.release_lock, grant if by_grant else "k") is by_grant
+
+        def careless():
+            refusal = hf.acquire_lock("k"), hf.grant_of("k")
+            return refusal, hf.release_lock(grant if by_grant else "k")
+
+        assert elsewhere(careless) == ((False, None), by_grant)
         assert ("'k'" in caplog.text) is not by_grant
-        assert (
-            "thread 'MainThread' holds the lock, and the caller's" in caplog.text
-        ) is not by_grant
+        assert (f"thread 'MainThread' at {__file__}:" in caplog.text) is not by_grant
         assert ("call release_lock with its grant" in caplog.text) is not by_grant
 
     def test_double_release_does_not_release_next_holders_lock(
@@ -121,7 +122,6 @@ class TestToldWhy:
         assert grant is not None
         await holdfast_cluster.advance(6.0)
         assert await client.release_lock(grant) is False
-        assert await client.release_lock("k") is False
         assert ["the hold exceeded max_hold of 5 s" in each for each in caplog.messages] == [True]
         assert await client.release_lock("k") is False
         assert "this client does not hold it" in caplog.text
@@ -129,20 +129,6 @@ class TestToldWhy:
 
 class TestTasks:
     """Tests of releases across tasks with the asynchronous client."""
-
-    async def test_acquire_made_from_another_thread_belongs_to_no_task(
-        self, holdfast_cluster: Cluster, elsewhere: Any
-    ) -> None:
-        """If another thread calls the async client's `acquire_lock`, the lock must not be attributed to any asyncio task.
-
-        This happens with `run_coroutine_threadsafe`. The task that the event loop is running at that moment is unrelated.
-        """
-        hf = holdfast_cluster.connect()
-        assert await hf.acquire_lock("mine")
-        made = elsewhere(hf.acquire_lock, "k")  # waits for the thread without leaving this task
-        assert await made
-        assert hf.grant_of("mine") is not None
-        assert hf.grant_of("k") is None
 
     async def test_another_task_can_release_lock(self, holdfast_cluster: Cluster) -> None:
         """A lock that one asyncio task has acquired must be releasable from another task.

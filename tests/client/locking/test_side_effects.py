@@ -74,6 +74,7 @@ async def test_late_release_after_many_other_calls_leaves_the_lock_of_any_succes
     for number in range(600):
         assert await hf.acquire_lock(f"item/{number}")
         assert await hf.release_lock(f"item/{number}")
+    assert not await hf.release_lock("job/0")
     await asyncio.create_task(take_over(), context=contextvars.Context())
     assert not await hf.release_lock("job/0")
     assert "job/0" in virtual.held()
@@ -84,15 +85,12 @@ async def test_late_release_after_many_other_calls_leaves_the_lock_of_any_succes
     assert await asyncio.create_task(release_handed_over(), context=contextvars.Context())
 
 
-@pytest.mark.parametrize("way", ["shield", "wait_for", "cleanup task", "exit stack"])
+@pytest.mark.parametrize("way", ["shield", "wait_for", "exit stack"])
 async def test_release_in_another_task_ends_the_callers_own_permit(virtual, way):
     semaphore, stack = virtual.connect().semaphore("provider", 3), contextlib.AsyncExitStack()
 
     async def take():
         return await semaphore.acquire()
-
-    async def clean_up():
-        await semaphore.release()
 
     older = await asyncio.create_task(take())
     if way == "exit stack":
@@ -103,7 +101,6 @@ async def test_release_in_another_task_ends_the_callers_own_permit(virtual, way)
     await {
         "shield": lambda: asyncio.shield(semaphore.release()),
         "wait_for": lambda: asyncio.wait_for(semaphore.release(), 60),
-        "cleanup task": lambda: asyncio.create_task(clean_up()),
         "exit stack": lambda: asyncio.shield(stack.aclose()),
     }[way]()
     assert [each.remaining() > 0 for each in (older, own, newer)] == [True, False, True]

@@ -196,7 +196,7 @@ async def test_shared_lock_cannot_be_reentered_in_exclusive_mode(kit: Any, step:
     kit.cluster.script(ACQUIRE, step(extra={"mode": "shared"}))
     async with client.shared("k", reentrant=True) as grant:
         async with client.shared("k", reentrant=True) as again:
-            assert again is grant
+            assert again.token == grant.token
         with pytest.raises(holdfast.NotAcquired):
             async with client.lock("k", reentrant=True):
                 pytest.fail("an upgrade")

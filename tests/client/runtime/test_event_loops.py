@@ -78,8 +78,10 @@ def test_lock_lost_between_event_loops_is_reported_on_next_call(threaded_cluster
     assert grant is not None
     grant._hold.lease.deadline = 0.0
     threaded_cluster.expire()
-    assert asyncio.run(hf.acquire_lock("k")) is True
+    assert asyncio.run(hf.acquire_lock("k")) is False
     assert lost == ["k"]
+    assert asyncio.run(hf.release_lock("k")) is False
+    assert asyncio.run(hf.acquire_lock("k")) is True
     assert asyncio.run(hf.release_lock("k"))
     asyncio.run(hf.aclose())
 

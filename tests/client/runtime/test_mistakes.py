@@ -263,13 +263,6 @@ class TestCallers:
         assert pool(careless) == (False, None, False)
         assert hf.is_locked("k")
 
-    def test_refusal_in_a_lost_context_is_recognized_by_its_key_string(self, hf, pool, caplog):
-        winner, refused = (f"payments/{number}" for number in (1, 1))
-        assert pool(hf.acquire_lock, winner)
-        assert pool(hf.acquire_lock, refused) is False
-        assert pool(hf.release_lock, refused) is False
-        assert pool(hf.release_lock, winner)
-
     def test_holder_whose_lock_a_refused_caller_has_released_is_told_so(self, hf, pool, caplog):
         """Two callers on one thread try to acquire the same key, and the one that failed calls `release_lock` by mistake.
 

@@ -13,7 +13,7 @@ import pytest
 from asgiref.sync import sync_to_async
 
 import holdfast
-from holdfast.sessions import claim_tables
+from holdfast.sessions import claims
 from kit.waiting import until
 
 KEY = "1234collectPayment"
@@ -257,7 +257,7 @@ async def test_failed_completion_stands_for_the_release_only_of_the_acquirer(
 async def test_lost_locks_that_are_never_released_are_bounded_and_keep_no_task(
     shop, monkeypatch, caplog
 ):
-    monkeypatch.setattr(claim_tables, "LOST_CLAIMS_MAX", 3)
+    monkeypatch.setattr(claims, "LOST_CLAIMS_MAX", 3)
     tasks = weakref.WeakSet()
     for number in range(5):
         tasks.add(task := asyncio.create_task(shop.call("acquire_lock", f"k{number}", max_hold=1)))
