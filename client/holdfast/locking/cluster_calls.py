@@ -460,7 +460,7 @@ class ClusterCalls:
         check_stored_key(key)
         request = bodies.ForceReleaseBody(key, reason, operator)
         if token is not None:
-            return await self._force_release_tokens([token], request, Forced((), 0))
+            return await self._force_release_tokens([token], request, [])
         holders = (await self.read_lock(key)).holders
         if not holders:
             raise Refused(
@@ -471,29 +471,28 @@ class ClusterCalls:
             return await self._force_release_together(tokens, request)
         ended = Forced((), 0)
         # One response lists only some of many holders. Later holders are spared: their tokens are above the first floor.
-        newest = 0
+        answers: list[ForceReleasedView] = []
         while tokens:
-            ended = await self._force_release_tokens(tokens, request, ended)
-            newest = newest or ended.floor
+            ended = await self._force_release_tokens(tokens, request, answers)
             holders = (await self.read_lock(key)).holders
-            tokens = [each.token for each in holders if each.token < newest]
+            tokens = [each.token for each in holders if each.token < answers[0].floor]
         return ended
 
     async def _force_release_together(self, tokens: list[int], request: Request) -> Forced:
         """Force-release an exclusive holder, or all readers of a key. One token ends them all, so try each until one is held."""
         for each in tokens[:-1]:
             try:
-                return await self._force_release_tokens([each], request, Forced((), 0))
+                return await self._force_release_tokens([each], request, [])
             except Refused as error:
                 if error.code != wire.Code.NOT_HELD:
                     raise
-        return await self._force_release_tokens(tokens[-1:], request, Forced((), 0))
+        return await self._force_release_tokens(tokens[-1:], request, [])
 
     async def _force_release_tokens(
-        self, tokens: list[int], request: Request, before: Forced
+        self, tokens: list[int], request: Request, answers: list[ForceReleasedView]
     ) -> Forced:
-        """Force-release each token with its own request, and merge the results into `before`."""
-        ended, floor = list(before.tokens), before.floor
+        """Force-release each token with its own request, add the results to `answers`, and return all of those as one."""
+        ended = [token for answer in answers for token in answer.released]
         not_held: Refused | None = None
         for each in tokens:
             try:
@@ -507,12 +506,11 @@ class ClusterCalls:
                         f"force release ended only the tokens {ended}; call it again: {error}"
                     ) from error
                 raise
-            forced = decode_response(body, ForceReleasedView)
-            ended += forced.released
-            floor = max(floor, forced.floor)
+            answers.append(decode_response(body, ForceReleasedView))
+            ended += answers[-1].released
         if not_held is not None and not ended:
             raise not_held
-        return Forced(tuple(ended), floor)
+        return Forced(tuple(ended), max(answer.floor for answer in answers))
 
     async def resolve(
         self,

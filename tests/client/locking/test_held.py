@@ -315,6 +315,18 @@ async def test_force_release_removes_all_holders_of_a_large_semaphore(
     assert forced.floor > max(forced.tokens)
 
 
+async def test_force_release_of_semaphore_spares_the_waiter_that_it_lets_in(
+    holdfast_cluster: Any,
+) -> None:
+    hf, admin = holdfast_cluster.connect(), holdfast_cluster.connect()
+    tokens = [(await hf.semaphore("s", 2).acquire()).token for _ in range(2)]
+    waiter = asyncio.create_task(holdfast_cluster.connect().semaphore("s", 2).acquire(60))
+    await until(lambda: holdfast_cluster.waiting("s"))
+    forced = await admin.force_release("s", reason="drill", operator="me")
+    assert sorted(forced.tokens) == tokens
+    assert [each.token for each in (await admin.read_lock("s")).holders] == [(await waiter).token]
+
+
 @pytest.mark.parametrize(("ended", "is_lost"), [("expired", True), ("completed", False)])
 async def test_release_logs_a_lost_lock_unless_the_holder_has_completed_it(
     kit, step, caplog, ended, is_lost
