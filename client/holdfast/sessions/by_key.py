@@ -156,6 +156,7 @@ def _prepare_release_of_grant(holds: HoldRegistry, grant: Grant, origin: Origin)
         claim.note_release(origin)
         if is_lost:
             claim.end_for_acquirer()  # `on_lost` may release the grant, and the worker's `finally` the key
+            hold.leave(user)  # so that `release()` of its lock object does not choose it again
     if is_lost:
         return LOSS_IS_LOGGED
     if user is None and hold.is_reentered and not hold.is_only_kept:

@@ -137,7 +137,9 @@ def find_origin(
     if running is not None:
         return _find_origin_of_task(running)
     job = _find_origin_of_job()
-    return job if delegating is None else Origin(job.own + _find_origin_of_task(delegating).own)
+    if delegating is None:
+        return job
+    return Origin(job.own + _find_origin_of_task(delegating).own, job.earlier)
 
 
 def _find_origin_of_task(task: asyncio.Task[Any]) -> Origin:

@@ -154,7 +154,7 @@ class Claim:
     def note_release(self, origin: Origin) -> None:
         """Tell the guard if the release that is about to end this claim comes from its acquirer."""
         if origin.is_among(self.acquirers):
-            self.table.note_release(self, origin.own)
+            self.table.note_release(self, {*origin.own, *self.acquirers})
 
     def end_for_acquirer(self) -> None:
         """End the claim, and tell the guard that its acquirer has no lock any more."""
