@@ -1,22 +1,16 @@
 """Tests that asyncio tasks which share a blocking client exclude each other, and that planted bugs are detected."""
 
-import math
 from collections import Counter
 
 import pytest
 
-from holdfast.blocking import calling_task, client
-from holdfast.sessions import evidence, holds
+from holdfast.blocking import calling_task
+from holdfast.sessions import callers, holds
 from holdfast_jepsen.threads.careless_tasks import ROUTES, WRAPPINGS, run_seed
 
 SEEDS = range(40)
 
 pytestmark = pytest.mark.slow
-
-
-class Forgetful(dict):
-    def setdefault(self, _, default):
-        return default
 
 
 def test_no_order_of_careless_tasks_breaks_an_invariant():
@@ -41,11 +35,9 @@ def test_no_order_of_careless_tasks_breaks_an_invariant():
 @pytest.mark.parametrize(
     ("owner", "name", "mistake", "violation"),
     [
-        (client, "find_calling_task", lambda: None, "a refused task has released"),
         (calling_task, "call_with_value", lambda _, __, call, *args: call(*args), "a refused task"),
-        (evidence, "_requests", Forgetful(), "a refused task"),
-        (client, "find_lookup_moment", lambda: math.inf, "a refused task has released"),
-        (client, "to_key_tuple", lambda key: (key.encode().decode(),), "could not release"),
+        (callers.Caller, "note_failure", lambda *_: None, "a refused task has released"),
+        (callers.Origin, "has_no_lock", lambda *_: True, "could not release"),
         (holds, "is_in_context", lambda _: True, "without having the key to itself"),
         (holds, "is_in_context", lambda _: False, "child task could not enter"),
     ],

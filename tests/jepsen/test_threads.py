@@ -15,16 +15,27 @@ import pytest
 import holdfast
 from holdfast.blocking.driver import BlockingDriver
 from holdfast.blocking.loop_thread import LoopThread
+from holdfast.sessions.claim_tables import KeyClaims
+from holdfast.sessions.claims import Claim
 from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.session import Session
 from holdfast.transactions.keeping import KeepingBlock
 from holdfast_jepsen.threads import workload
 from holdfast_jepsen.threads.network import LOOP_FAULTS, STREAM_FAULTS
-from holdfast_jepsen.threads.workload import FAULTS, FIRST_TRANSACTION_SEED, SIGNALS, run_seed
+from holdfast_jepsen.threads.workload import (
+    FAULTS,
+    FIRST_LOSS_SEED,
+    FIRST_TRANSACTION_SEED,
+    LOSSES,
+    RELEASING_HANDLER,
+    SIGNALS,
+    run_seed,
+)
 
 SEEDS = range(int(os.environ.get("HOLDFAST_TEST_THREAD_SEEDS", "300")))
-GATE_SEEDS = range(60)
+GATE_SEEDS = [*range(45), *range(FIRST_LOSS_SEED, FIRST_LOSS_SEED + 15)]
 TRANSACTION_SEEDS = range(FIRST_TRANSACTION_SEED, FIRST_TRANSACTION_SEED + len(SEEDS) // 15)
+LOSS_SEEDS = range(FIRST_LOSS_SEED, FIRST_LOSS_SEED + len(SEEDS))
 ERRORS = ("ClientClosed", "LockLost", "NotAcquired", "InDoubt", "UnknownOutcome")
 
 # An interrupt may come after a coroutine or a socket was created, and before it was stored.
@@ -42,7 +53,7 @@ def test_harness_knows_every_mutex_under_which_it_may_switch_threads():
         if workload._is_traced(str(path))
         for _ in re.findall(r"threading\.(?:R?Lock|Condition)[()]", path.read_text())
     )
-    replaced = {"blocking/client.py": 2, "locking/core.py": 1, "sessions/lost_locks.py": 1}
+    replaced = {"blocking/client.py": 2, "locking/core.py": 1}
     with_timeout, only_for_unpickled = "blocking/thread_streams.py", "blocking/loop_thread.py"
     assert mutexes == replaced | {with_timeout: 1, only_for_unpickled: 1}
 
@@ -82,6 +93,31 @@ def test_no_interleaving_breaks_an_invariant():
     expected += [f"{each} on the direct stream" for each in STREAM_FAULTS]
     expected += [f"{each} on the loop" for each in LOOP_FAULTS]
     assert [each for each in expected if not reached[each]] == []
+
+
+@pytest.mark.release
+@pytest.mark.timeout(max(300, len(SEEDS)))
+def test_lost_lock_blocks_its_key_until_its_release_in_every_interleaving():
+    reached = Counter()
+    for seed in LOSS_SEEDS:
+        report = run_seed(seed)
+        assert report.violations == [], f"seed {seed}"
+        reached += report.reached
+    expected = [*LOSSES, "interrupt", RELEASING_HANDLER, "refused by a lost lock"]
+    assert [each for each in expected if not reached[each]] == []
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("owner", "name", "mistake", "violation"),
+    [
+        (KeyClaims, "add_lost", lambda _, claim: claim.end(), "two threads have an unreleased"),
+        (Claim, "end", lambda _: None, "stays blocked in the client"),
+    ],
+)
+def test_lost_locks_expose_each_injected_bug(monkeypatch, owner, name, mistake, violation):
+    monkeypatch.setattr(owner, name, mistake)
+    assert any(violation in each for seed in LOSS_SEEDS for each in run_seed(seed).violations)
 
 
 @pytest.mark.release

@@ -5,6 +5,7 @@ A "body" is the application code that runs under a lock, or under `once`, the cl
 * No request of the client frees a key while a body is running under it, or while a transaction keeps it.
 * No body starts under a lock that the client knows to be lost, and no body of `once` runs twice.
 * No lock is leaked: the only holds left at the end are those that the client reported as lost, which will expire.
+* One thread at a time has an unreleased `acquire_lock` of a key, lost or not. Its release leaves nothing in the client.
 * Each release correctly reports whether a body has run under the lock.
 * The client never reports more remaining lease time than the lock table has.
 * `once` returns the result of the body's only execution, and stores it. An exception listed in `no_effect` frees the key.
@@ -79,6 +80,13 @@ BLIND_LINES_MAX: Final = 15
 FAULTS: Final = (*["close"] * 4, *["outage"] * 3, "expiry", "session end", "force", "pause")
 SIGNALS: Final = ("interrupt", "handler locks", "")
 CALLS: Final = ("block", "reentered block", "own session", "acquire_lock", "locked", *["once"] * 3)
+FIRST_LOSS_SEED: Final = 500_000
+"""From this seed to the next kind, all threads call `acquire_lock` for one key, and often lose it."""
+LOSSES: Final = ("force", "force", "session end", "expiry")
+LOSS_CHANCE: Final = 0.5
+RELEASING_HANDLER: Final = "handler releases"
+EVENTS_PER_HOLD: Final = 80
+"""The approximate number of points at which a signal handler can run between an `acquire_lock` and the end of its release."""
 FIRST_TRANSACTION_SEED: Final = 1_000_000
 """The seeds from this one on also take locks with `transaction=`. The others run without SQLAlchemy."""
 
@@ -197,6 +205,15 @@ class _Run:
         self.calls, self.keys = rng.sample(CALLS, 2), rng.choice((3, 100))
         if seed >= FIRST_TRANSACTION_SEED:
             self.calls.append("transaction")
+        self.signals: tuple[str, ...] = SIGNALS
+        self.loses_locks = FIRST_LOSS_SEED <= seed < FIRST_TRANSACTION_SEED
+        if self.loses_locks:
+            self.calls, self.keys = ["acquire_lock"], 1
+            self.signals = (*SIGNALS, "interrupt", RELEASING_HANDLER)
+        self.unreleased: dict[str, threading.Thread] = {}
+        """The thread that has got each key from `acquire_lock`, and has not begun to release it."""
+        self.own_keys: dict[threading.Thread, str] = {}
+        """The key of each thread, from its `acquire_lock` until its release has returned."""
         self.body_seconds: tuple[float, ...] = (0.0, 0.0, 0.0, 0.005)
         self.must_close = self.has_ended = False
         hooks = build_hooks(None, lambda grant: self.lost.add(grant.token))
@@ -227,7 +244,6 @@ class _Run:
             # After `close`, a transaction's release takes this lock on a second loop. A real lock would stop the scheduler.
             cores: Any = self.client._ensure_loop_thread().client._cores
             cores._mutex = ScheduledLock(scheduler)
-            cores.holds.lost.mutex = ScheduledLock(scheduler)  # callers share it after a loss
             if rng.random() < DIRECT_STREAMS_CHANCE:
                 parents: Any = self.network.parents
                 self.client._ensure_loop_thread().driver._streams._parents = parents
@@ -311,9 +327,13 @@ class _Run:
         """
         is_at_wait = self.rng.random() < SIGNAL_AT_WAIT_CHANCE
         left = self.rng.randrange(CALLS_PER_THREAD * 2 if is_at_wait else EVENTS_PER_THREAD)
+        if signal == RELEASING_HANDLER and not is_at_wait:
+            left %= EVENTS_PER_HOLD
 
         def on_event(frame: FrameType, event: str, _: object) -> None:
             nonlocal left
+            if signal == RELEASING_HANDLER and threading.current_thread() not in self.own_keys:
+                return
             is_place = event in ("call", "c_return") and _is_traced(frame.f_code.co_filename)
             is_wait = frame.f_code is ScheduledQueue.get.__code__ and event in ("call", "return")
             if (is_place and not is_at_wait) or is_wait:
@@ -330,15 +350,18 @@ class _Run:
         if signal == "interrupt":
             raise KeyboardInterrupt
         self.scheduler.undisturbed_since = self.scheduler.lines
-        with suppress(holdfast.HoldfastError), self.client.lock("handler") as grant:
-            self.run_body(grant, is_checked=False)  # no line of a handler is counted
+        if signal == RELEASING_HANDLER:
+            self.release_by_key(self.own_keys[threading.current_thread()])
+        else:
+            with suppress(holdfast.HoldfastError), self.client.lock("handler") as grant:
+                self.run_body(grant, is_checked=False)  # no line of a handler is counted
         self.scheduler.undisturbed_since = self.scheduler.lines
 
     # -- callers
 
     def work(self) -> None:
         rng = self.rng
-        self.arm_signal(rng.choice(SIGNALS))
+        self.arm_signal(rng.choice(self.signals))
         for _ in range(CALLS_PER_THREAD):
             self.work_once(rng.choice(self.calls), str(rng.randrange(self.keys)))
         sys.setprofile(None)
@@ -384,14 +407,33 @@ class _Run:
                 self.run_body(grant)
 
     def hold_without_block(self, key: str, wait: float) -> None:
-        if self.client.acquire_lock(key, wait):
-            try:
-                if (grant := self.client.grant_of(key)) is not None:
-                    self.run_body(grant, is_checked=False)
-                self.client.release_lock(key)
-            except KeyboardInterrupt:
-                self.client.release_lock(key)
-                raise
+        thread = threading.current_thread()
+        if not self.client.acquire_lock(key, wait):
+            is_lost = key in self.unreleased and not self.node.held_tokens()
+            self.report.reached.update(["refused by a lost lock"] * is_lost)
+            return
+        if self.unreleased.setdefault(key, thread) is not thread:
+            self.report.violations.append(f"two threads have an unreleased acquire_lock of {key}")
+        self.own_keys[thread] = key
+        try:
+            grant = self.client.grant_of(key)
+            if grant is not None and self.unreleased.get(key) is thread:
+                if self.loses_locks and self.rng.random() < LOSS_CHANCE:
+                    loss = functools.partial(self.inject, self.rng.choice(LOSSES))
+                    self.body_faults[len(self.used) + 1] = loss
+                self.run_body(grant, is_checked=False)
+            self.release_by_key(key)
+        except KeyboardInterrupt:
+            self.release_by_key(key)
+            raise
+        finally:
+            del self.own_keys[thread]
+
+    def release_by_key(self, key: str) -> None:
+        """Release `key`, whether or not its lock is lost. After a signal, this may be the thread's second release."""
+        if self.unreleased.get(key) is threading.current_thread():
+            del self.unreleased[key]
+        self.client.release_lock(key)
 
     def hold_for_transaction(self, key: str, wait: float) -> None:
         """Take `key`, and then again with another key. Each hold counts as a running body until the transaction ends."""
@@ -479,7 +521,8 @@ class _Run:
         if outcome == "unused" and token in self.used:
             self.report.violations.append(f"token {token} was released as unused after its body")
         # An interrupted caller may have had the grant, and release it before its body begins.
-        if outcome == "clean" and token not in self.used and not self.report.reached["interrupt"]:
+        has_signal = self.report.reached["interrupt"] or self.report.reached[RELEASING_HANDLER]
+        if outcome == "clean" and token not in self.used and not has_signal:
             self.report.violations.append(
                 f"token {token} had no body, and was released as finished"
             )
@@ -517,6 +560,10 @@ class _Run:
             stranded -= self.kept
         if stranded:
             violations.append(f"the tokens {sorted(stranded)} are stranded")
+        if not self.must_close:
+            claims = self.client._ensure_loop_thread().core.holds.claims
+            blocked = [key for key in self.callers if claims.find(key) is not None]
+            violations += [f"{key} stays blocked in the client" for key in blocked]
         if self.node.query_table(lambda machine: len(machine.state.waiters)):
             violations.append("a waiter is stranded")
         for key in self.results:
