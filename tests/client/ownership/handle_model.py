@@ -1,4 +1,4 @@
-"""The model of `handle_programs.py`: who holds what, what an acquire may do, and which releases name one use beyond doubt.
+"""The model of `handle_programs.py`: who holds what, what an acquire may do, and which use a release ends.
 
 It is written from the manual, and knows nothing of the client's bookkeeping. Of the store it learns only the tokens.
 """
@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 from .actors import Carrier, Host
 from .handle_programs import WRITER_KEY, Form, Take
-from .properties import Exemption
 
 if TYPE_CHECKING:
     from collections import Counter
 
-    from .actors import Route
+    from .callers import Origin
 
 
 class Outcome(enum.Enum):
@@ -49,6 +48,7 @@ class Use:
     take: Take
     caller: str
     """The task, thread or job that owns the use. An acquire in a wrapper coroutine belongs to the wrapper's task."""
+    origin: Origin
     lock: Any = None
     grant: Any = None
     holds: list[Hold] = field(default_factory=list)
@@ -69,6 +69,11 @@ class Use:
         return self.is_running or self.is_kept
 
     @property
+    def names(self) -> tuple[object, ...]:
+        """What the guard knows it by: its keys, or its lock object."""
+        return self.take.keys if self.take.form is Form.KEY else (id(self.lock),)
+
+    @property
     def is_unfinished(self) -> bool:
         return self.is_running or self.is_inside
 
@@ -86,8 +91,6 @@ class HandleModel:
         self.waiter: Use | None = None
         """The use that waits. There is at most one, so callers never deadlock each other."""
         self.is_writer_waiting = False
-        self._counted_grants: list[object] = []
-        """The shared grants that were passed to `release_lock`, which leaves open which of their uses has ended."""
 
     def list_open_holds(self) -> list[Hold]:
         return list(dict.fromkeys(hold for use in self.uses if use.is_open for hold in use.holds))
@@ -102,9 +105,6 @@ class HandleModel:
             for hold in self.list_open_holds()
             if hold.first_use.caller == use.caller and hold.keys & set(use.take.keys)
         ]
-
-    def _exempt(self, exemption: Exemption) -> None:
-        self._reached[exemption] += 1
 
     # -- acquires
 
@@ -161,51 +161,44 @@ class HandleModel:
         if take.is_reentrant:
             if not take.runs_in_own_task:
                 return True
-            self._exempt(Exemption.ACQUIRE_IN_OWN_TASK)
+            self._reached["a task of its own does not re-enter"] += 1
         if not take.is_reader or not self._is_behind_waiter(keys):
             return False
-        if self._admits_readers(hold) or self._is_counted(hold.first_use):
+        if self._admits_readers(hold):
             return True
         if any(each.take.in_transaction or each.has_borrowed for each in self._list_users(hold)):
-            self._exempt(Exemption.TRANSACTION_PASSES_WRITER)
-            return True
+            return True  # the keys of a transaction are its own, also while a writer waits
         self._reached["a hold no longer admits its caller's readers"] += 1
         return False
 
     def _must_enter(self, use: Use, hold: Hold) -> bool:
         take = use.take
-        if not self._is_recognized(use, hold):
+        if not self._is_nested(use, hold):
             return False
         if take.is_reentrant and not take.runs_in_own_task:
             if self.is_writer_waiting and not self._admits_readers(hold):
-                self._exempt(Exemption.REENTRY_PASSES_WRITER)
+                self._reached["a re-entry passes a writer"] += 1
             self._reached[f"a re-entry, {take.route.carrier.value}"] += 1
             return True
-        if self._is_counted(hold.first_use) or not self._admits_readers(hold):
+        if not self._admits_readers(hold):
             return False
         self._reached[f"a nested reader passes a waiter, {take.route.carrier.value}"] += 1
         if not hold.first_use.is_open:
             self._reached["a block admits a reader after the first use"] += 1
         return True
 
-    def _is_recognized(self, use: Use, hold: Hold) -> bool:
-        """Return whether the client must know that `hold` is the caller's own."""
+    def _is_nested(self, use: Use, hold: Hold) -> bool:
+        """Return whether `use` is sure to run under `hold`: on its thread or task, or as a re-entry within `sync_to_async`."""
         routes = [use.take.route, hold.first_use.take.route]
         if not any(route.changes_thread for route in routes):
             return True
-        if use.take.is_reentrant and all(each.carrier is Carrier.SYNC_TO_ASYNC for each in routes):
-            return True
-        self._exempt(Exemption.ACQUIRE_ON_OTHER_THREAD)
-        return False
+        return use.take.is_reentrant and all(it.carrier is Carrier.SYNC_TO_ASYNC for it in routes)
 
     def _admits_readers(self, hold: Hold) -> bool:
         return hold.first_use.is_open or any(
             use.entered_during_first_use and use.take.form.is_block and use.is_running
             for use in self._list_users(hold)
         )
-
-    def _is_counted(self, use: Use) -> bool:
-        return any(use.grant is grant for grant in self._counted_grants)
 
     def _is_behind_waiter(self, keys: set[str]) -> bool:
         if self.is_writer_waiting and WRITER_KEY in keys:
@@ -241,15 +234,15 @@ class HandleModel:
         if first_use.caller != use.caller:
             return False
         if take.runs_in_own_task:
-            self._exempt(Exemption.ACQUIRE_IN_OWN_TASK)
-            return False
+            return False  # as under `gather`, it waits like any other task
         is_pinned = any(each.pins_its_caller for each in self._list_users(hold))
         if take.wait is None and not is_pinned and first_use.take.runs_in_own_task:
-            self._exempt(Exemption.LOCK_FROM_OWN_TASK)
             return None
         if take.wait is None or is_pinned:
-            is_recognized = not (take.route.changes_thread or first_use.take.route.changes_thread)
-            return True if is_recognized else None
+            is_on_one_thread = not (
+                take.route.changes_thread or first_use.take.route.changes_thread
+            )
+            return True if is_on_one_thread else None
         self._reached["a finite wait for the caller's own acquire"] += 1
         return False
 
@@ -266,6 +259,7 @@ class HandleModel:
             ]  # a borrower gets its transaction's newest token, whose hold may have ended
         else:
             hold = Hold(grant.token, granted_keys, first_use=use)
+        use.origin.note_acquire(use.names, is_granted=True)
         use.has_borrowed = bool(lenders)
         use.entered_during_first_use = hold.first_use.is_open
         use.grant, use.holds = grant, list(dict.fromkeys([hold, *lenders]))
@@ -275,126 +269,46 @@ class HandleModel:
 
     # -- releases
 
-    def list_grant_sharers(self, use: Use) -> list[Use]:
-        """Return the other uses that may share the grant of `use`, and do."""
-        uses = [each for each in self.uses if use.grant is not None and each.grant is use.grant]
-        if not any(each.take.is_reentrant or each.has_borrowed for each in uses[1:]):
-            return []
-        return [each for each in uses if each is not use]
-
     def must_report_end(self, use: Use) -> bool:
-        """Return whether the grant of `use` must have stopped claiming to be held."""
+        """Return whether the grant of `use` must have stopped claiming to be held.
+
+        A transaction may keep the grant of a use that has lent or borrowed its keys, or has ended under it, until the hold ends.
+        """
         if use.grant is None or use.is_open:
             return False
-        if any(each.is_open for each in self.list_grant_sharers(use)):
-            return False
         users = [each for hold in use.holds for each in self._list_users(hold)]
-        sharers = [use, *self.list_grant_sharers(use)]
-        is_lent = any(each.has_borrowed for each in [*sharers, *users])
-        was_kept = any(each.was_kept_at_release for each in sharers)
-        if users and (was_kept or is_lent):
-            self._exempt(Exemption.KEPT_GRANT)
+        is_lent = any(each.has_borrowed for each in [use, *users])
+        return not (users and (use.was_kept_at_release or is_lent))
+
+    def find_innermost_block(self, use: Use) -> Use:
+        """Return the block that must exit first, of the caller whose block `use` is."""
+        return [each for each in self.uses if each.caller == use.caller and each.is_inside][-1]
+
+    def find_subject(self, named: Use, origin: Origin) -> Use | None:
+        """Return the use that a call with the keys or the lock object of `named` means, or None."""
+        running = [each for each in self.uses if each.is_running]
+        if named.take.form is Form.KEY:
+            keys = set(named.take.keys)
+            uses = [it for it in running if it.take.form is Form.KEY and keys <= set(it.take.keys)]
+        else:
+            uses = [it for it in running if it.lock is named.lock and not it.take.form.is_block]
+            if own := [each for each in uses if origin.has_made(each.origin)]:
+                return own[-1]
+        if uses and origin.is_kept_from(uses[0].origin, named.names):
+            self._reached["the guard stops a call"] += 1
+            return None
+        return uses[0] if uses else None
+
+    def is_in_block_of_object(self, named: Use, actor: str) -> bool:
+        """Return whether `release()` by `actor` could end its own block, as it does if the lock object has no open acquire."""
+        uses = [each for each in self.uses if each.lock is named.lock]
+        if any(each.is_running and not each.take.form.is_block for each in uses):
             return False
-        return True
+        return any(each.is_inside and each.take.actor == actor for each in uses)
 
-    def could_wait_for_ever(self, take: Take) -> bool:
-        """Return whether a new use might wait for blocks of its own actor that no other actor can end by their grant."""
-        blocks = [each for each in self.uses if each.is_inside and each.take.actor == take.actor]
-        return not take.route.is_direct and any(map(self.list_grant_sharers, blocks))
-
-    def find_innermost(self, use: Use) -> Use:
-        """Return the use that the own handle of `use` ends first: an inner block, or a newer acquire on the same lock object."""
-        own = [each for each in self.uses if each.caller == use.caller and each.is_unfinished]
-        for later in reversed(own[own.index(use) + 1 :]):
-            if use.is_inside and later.is_inside:
-                return self.find_innermost(later)
-            if use.take.on_shared_object and later.lock is use.lock:
-                self._exempt(Exemption.NEWEST_ACQUIRE)
-                return self.find_innermost(later)
-        return use
-
-    def may_release_by_grant(self, use: Use) -> bool:
-        if use.grant is None:
-            return False
-        sharers = [each for each in self.list_grant_sharers(use) if each.is_open]
-        is_interchangeable = use.is_running and not use.take.form.is_block
-        if any(each.take.in_transaction != use.take.in_transaction for each in sharers):
-            is_interchangeable = False
-        if sharers and not is_interchangeable:
-            self._exempt(Exemption.SHARED_GRANT)
-            return False
-        return True
-
-    def may_release_by_own_handle(self, use: Use, actor: str, caller: str, route: Route) -> bool:
-        """Return whether the block, lock object or key of `use` means that use, or if that has ended, means no use at all."""
-        is_owner = caller == use.caller and not route.is_wrapped and not use.take.route.is_wrapped
-        if use.take.form.is_block:
-            return use.is_inside and is_owner
-        if self._is_counted(use) and not use.is_running:
-            self._exempt(Exemption.SHARED_GRANT)
-            return False
-        if use.take.form is Form.KEY:
-            return self._may_release_by_key(use, actor, is_owner=is_owner)
-        if use.take.on_shared_object:
-            return self._may_release_shared_object(use, is_owner=is_owner)
-        return True
-
-    def _may_release_by_key(self, use: Use, actor: str, *, is_owner: bool) -> bool:
-        other_calls = [
-            each
-            for each in self.uses
-            if each is not use
-            and each.take.form is Form.KEY
-            and each.take.actor == actor
-            and set(each.take.keys) & set(use.take.keys)
-        ]
-        if not use.is_running:
-            return is_owner and not self.has_key_lock_on_actor(use)
-        if other_calls and not is_owner:
-            self._exempt(Exemption.KEY_AFTER_OTHER_CALL)
-            return False
-        return True
-
-    def has_key_lock_on_actor(self, use: Use) -> bool:
-        """Return whether a call by the key of an ended or refused use means a newer lock, which the same actor has acquired."""
-        for each in self.uses:
-            may_be_open = each.is_running or self._may_be_counted_as_open(each)
-            is_key_lock = may_be_open and each.take.form is Form.KEY
-            is_same_key = bool(set(each.take.keys) & set(use.take.keys))
-            if is_key_lock and is_same_key and each.take.actor == use.take.actor:
-                if each.caller != use.caller and self._host is Host.THREADS:
-                    self._exempt(Exemption.JOBS_OF_ONE_THREAD)
-                return True
-        return False
-
-    def _may_release_shared_object(self, use: Use, *, is_owner: bool) -> bool:
-        others = [each for each in self.uses if each is not use and each.lock is use.lock]
-        unfinished = [each for each in others if each.is_unfinished or each is self.waiter]
-        if use.is_running and is_owner:
-            own = [each for each in unfinished if each.caller == use.caller]
-            if own and any(each.take.route.changes_thread for each in [use, *own]):
-                self._exempt(Exemption.ANY_OWN_ACQUIRE)
-                return False
-            return not any(each.take.route.is_wrapped for each in unfinished)
-        # After a release of a shared grant, the client may count any of its uses as the open one.
-        unfinished += [each for each in others if self._may_be_counted_as_open(each)]
-        if use.is_running:
-            return not unfinished and all(each.grant is not None for each in others)
-        if not unfinished:
-            return True
-        actors_uses = [each for each in self.uses if each.take.actor == use.take.actor]
-        is_newest = use is [each for each in actors_uses if each.lock is use.lock][-1]
-        if use.grant is None and use.take.form is Form.ACQUIRE and is_owner and is_newest:
-            return not any(each in actors_uses for each in unfinished)
-        self._exempt(Exemption.OBJECT_WITHOUT_OWN_ACQUIRE)
-        return False
-
-    def _may_be_counted_as_open(self, use: Use) -> bool:
-        return self._is_counted(use) and any(each.is_open for each in self.list_grant_sharers(use))
-
-    def end(self, use: Use, *, by_grant: bool, is_transaction_open: bool) -> None:
-        if by_grant and any(each.is_open for each in self.list_grant_sharers(use)):
-            self._counted_grants.append(use.grant)
+    def end(self, use: Use, origin: Origin, *, by_grant: bool, is_transaction_open: bool) -> None:
+        if use.is_running and use.take.form is Form.KEY:
+            origin.note_release(use.origin, use.take.keys)
         if use.is_running and use.take.in_transaction and is_transaction_open:
             use.is_kept = True
         if use.is_running:

@@ -77,7 +77,7 @@ class Release:
     by_grant: bool = False
     by_other_actor: bool = False
     is_surplus: bool = False
-    """Whether it chooses among the released and the refused uses instead, whose handles must end nothing."""
+    """Whether it chooses among the released and the refused uses instead, whose grants must end nothing."""
     route: Route = DIRECT
 
 
@@ -105,8 +105,6 @@ class HandleProgram:
     host: Host
     steps: tuple[Step, ...]
     pool: Carrier = Carrier.EXECUTOR
-    has_constant_keys: bool = False
-    """Whether all calls pass the same `str` objects. Otherwise each call computes its keys anew."""
 
 
 WRAPPERS: Final = {
@@ -220,7 +218,7 @@ def generate_program(random: Random, host: Host) -> HandleProgram:
     # Hypothesis shrinks each choice to its first value, and so drops the steps that a failure does not need.
     steps = [step for step in steps if random.choice([False] + [True] * 30)]
     pool = random.choice([Carrier.EXECUTOR, Carrier.DEPENDENCY])
-    return HandleProgram(host, tuple(steps), pool, has_constant_keys=random.choice([False, True]))
+    return HandleProgram(host, tuple(steps), pool)
 
 
 def programs(host: Host) -> st.SearchStrategy[HandleProgram]:

@@ -17,6 +17,7 @@ import holdfast
 from kit.waiting import PAUSE_SECONDS_MIN, WITHIN_SECONDS, block_until
 
 from .actors import DIRECT, Host, call_directly
+from .callers import Callers
 from .handle_model import HandleModel, Outcome, Use
 from .handle_programs import KEYS, POOL, WRITER_KEY, Commit, Form, NextJob, Release, Take
 from .properties import Property, Violation
@@ -50,8 +51,8 @@ class HandleRun:
         self._program = program
         self._is_async = program.host is Host.TASKS
         self._model = HandleModel(program.host, stage.reached)
+        self._callers = Callers()
         self._requests: list[_Request] = []
-        self._constant_keys = {name: stage.build_key(name) for name in KEYS}
         self._shared_objects: dict[object, Any] = {}
         self._sessions: dict[str, Session | AsyncSession] = {}
         self._job_number = 1
@@ -137,10 +138,7 @@ class HandleRun:
     # -- acquires
 
     def _build_keys(self, take: Take) -> str | list[str]:
-        build = (
-            self._constant_keys.get if self._program.has_constant_keys else self._stage.build_key
-        )
-        keys = [build(name) for name in take.keys]
+        keys = [self._stage.build_key(name) for name in take.keys]
         return keys[0] if len(keys) == 1 else keys
 
     def _build_lock(self, take: Take, caller: str) -> Any:
@@ -180,19 +178,26 @@ class HandleRun:
             raise Violation(Property.NOT_REFUSED, f"grant_of does not give {use.name} its grant")
         if is_granted:
             return grant
-        if grant is not None and not self._model.has_key_lock_on_actor(use):
+        if grant is not None and not self._is_acquirer_of(grant, use):
             raise Violation(Property.OWN_FENCE, f"grant_of gives the refused {use.name} a grant")
         return None
+
+    def _is_acquirer_of(self, grant: Any, refused: Use) -> bool:
+        return any(
+            each.grant is grant and refused.origin.has_made(each.origin)
+            for each in self._model.uses
+        )
 
     def _take(self, take: Take) -> None:
         model, stage = self._model, self._stage
         if not self._is_free(take.actor, take.route):
             return
-        if model.waiter is not None or model.could_wait_for_ever(take):
+        if model.waiter is not None:
             take = replace(take, wait=0)
         name, caller = f"u{len(model.uses) + 1}", self._name_caller(take.actor)
         is_wrappers = take.route.is_wrapped and take.route.starts_task
-        use = Use(name, take, f"the wrapper of {name}" if is_wrappers else caller)
+        origin = self._callers.begin_call(caller, take.route)
+        use = Use(name, take, f"the wrapper of {name}" if is_wrappers else caller, origin)
         if model.is_beyond_model(use):
             return
         stage.note_step(f"{caller}: {name} = {take}")
@@ -201,6 +206,7 @@ class HandleRun:
         correct = model.predict(use)
         keys = model.list_lacking_keys(use)
         model.uses.append(use)
+        origin.note_acquire(use.names, is_granted=False)
         result = stage.cast.start_through(
             take.actor, take.route, lambda call: self._acquire(use, call)
         )
@@ -226,6 +232,9 @@ class HandleRun:
 
     def _judge_acquire(self, use: Use, outcome: Outcome, correct: set[Outcome]) -> None:
         self._stage.note_result(f"{use.name} {outcome.value}")
+        others = [each.grant for each in self._model.uses if each is not use]
+        if use.grant is not None and any(use.grant is grant for grant in others):
+            raise Violation(Property.PROTECTED, f"{use.name} has got the grant of another use")
         for hold in use.holds:
             if hold.first_use.caller != use.caller:
                 seen = f"{use.name} has entered the hold of {hold.first_use.name}"
@@ -259,26 +268,30 @@ class HandleRun:
             self._release(use, use.take.actor, DIRECT, by_grant=False)
 
     def _release(self, use: Use, actor: str, route: Route, *, by_grant: bool) -> bool:
-        """Release `use` with one of its handles. Return False if that is not possible now, or would be ambiguous."""
+        """Call a handle of `use`, which ends the use that the model names. Return False if that is not possible now."""
         model, caller = self._model, self._name_caller(actor)
-        if not by_grant and use.is_unfinished and caller == use.caller:
-            use = model.find_innermost(use)
-        if not by_grant and use.is_inside:
-            route = DIRECT
-        if not self._is_free(actor, route):
+        is_exit = use.take.form.is_block and not by_grant
+        if is_exit:
+            if not use.is_inside or caller != use.caller:
+                return False
+            use, route = model.find_innermost_block(use), DIRECT
+        if not self._is_free(actor, route) or (by_grant and use.grant is None):
             return False
-        if by_grant and not model.may_release_by_grant(use):
+        origin = self._callers.begin_call(caller, route)
+        ended = use if by_grant or is_exit else model.find_subject(use, origin)
+        if ended is None and use.is_running:
             return False
-        if not by_grant and not model.may_release_by_own_handle(use, actor, caller, route):
+        if ended is None and use.lock is not None and model.is_in_block_of_object(use, actor):
             return False
-        self._count_release(use, caller)
+        self._count_release(ended or use, caller)
         self._stage.note_step(
             f"{caller}: {route.describe(_describe_release(use, by_grant=by_grant))}"
         )
-        was_running = use.is_running
-        model.end(
-            use, by_grant=by_grant, is_transaction_open=use.caller in self._list_open_transactions()
-        )
+        was_running = ended is not None and ended.is_running
+        if ended is not None:
+            self._stage.note_result(f"it means {ended.name}")
+            is_open = ended.caller in self._list_open_transactions()
+            model.end(ended, origin, by_grant=by_grant, is_transaction_open=is_open)
         result = self._stage.cast.start_through(
             actor, route, lambda call: self._call_release(use, call, by_grant=by_grant)
         )

@@ -90,12 +90,12 @@ class Stage:
         self.client: Any = connect(ttl=TTL_SECONDS)
         self.observer = store.connect_sync(ttl=TTL_SECONDS)
         self.reached = reached
-        """How often the programs have reached each state of interest, and each exemption."""
+        """How often the programs have reached each state of interest."""
         self.transcript: list[str] = []
         self._prefix = f"program-{next(_program_numbers)}"
 
     def build_key(self, name: str) -> str:
-        """Return a new `str` object with the key that the program calls `name`."""
+        """Return the key that the program calls `name`."""
         return f"{self._prefix}/{name}"
 
     def read_lock(self, name: str) -> holdfast.LockInfo:

@@ -1,190 +1,145 @@
-"""The model of `stale_programs.py`: whose lock is live, and which workers the client must recognize.
+"""The model of `stale_programs.py`. It has three rules:
 
-Safety needs no recognition: only the release of its own worker ends the live lock, and only that worker gets its fence.
-Recognition decides what the live lock's worker may demand. The model lists the evidence that must suffice.
+* A use lasts until its release, also if its lock is lost. Until then, no other `acquire_lock` of the client gets one of its keys,
+  and its exclusive lock object gets no other lock.
+* A key means the one use that has it. A lock object means the caller's own newest use, or else a lost one, or else the oldest.
+* The guard of `callers.py` keeps a caller without a lock from the use of another.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from .actors import EXECUTORS, Carrier, Host
-from .properties import Exemption
-from .stale_programs import Action, KeyObject
+from .stale_programs import PERMITS, Action, Kind
 
 if TYPE_CHECKING:
     from collections import Counter
 
-    from .actors import Route
+    from .callers import Origin
     from .stale_programs import Style
+
+THE_OBJECT: Final = ("the lock object",)
 
 
 @dataclass(eq=False)
 class Worker:
     name: str
     style: Style
-    key: str
-    """The worker's own key object."""
     grants: list[Any] = field(default_factory=list)
-    """The grants that it has not released, oldest first."""
-    acquires: int = 0
-    may_have_released: bool = False
-    """Whether an ambiguous release has come since it began."""
+    """A grant for each release that it owes, oldest first."""
     has_ended: bool = False
-    has_ended_knowably: bool = False
-    """Whether the client can tell that its lost locks will never be released."""
+
+
+@dataclass(eq=False)
+class Use:
+    worker: Worker
+    origin: Origin
+    grant: Any = None
+    is_lost: bool = False
+    """Whether the store has ended its lock. The client may not know that yet."""
 
     @property
-    def acquires_itself(self) -> bool:
-        """Whether its own task or thread calls `acquire_lock`, rather than a wrapper."""
-        return not self.style.acquire.is_wrapped
-
-    @property
-    def is_plain(self) -> bool:
-        return self.style.acquire.is_direct and self.style.release.is_direct
+    def keys(self) -> tuple[str, ...]:
+        return self.worker.style.keys
 
 
 class StaleModel:
-    def __init__(self, host: Host, reached: Counter[object]) -> None:
-        self._host = host
+    def __init__(self, kind: Kind, reached: Counter[object]) -> None:
+        self._kind = kind
         self._reached = reached
         self.workers: list[Worker] = []
-        self.live: Any = None
-        """The grant that the store holds."""
-        self.is_live_released = False
-        """Whether its worker has released the live lock, which an exemption keeps held."""
-        self.is_release_ignored = False
-        self._unnoticed: list[Any] = []
-        self._last_pool_calls: dict[Carrier, Worker] = {}
+        self.uses: list[Use] = []
+        """The unreleased ones, oldest first."""
+        self.waiter: Use | None = None
+        self.checkpoints: dict[str, str] = {}
+        self.unclean_ends: dict[str, int] = {}
+        """For each key whose last used lock was lost, the token of that lock."""
 
-    def has_live_lock(self, worker: Worker) -> bool:
-        return any(grant is self.live for grant in worker.grants)
+    def list_live_uses(self) -> list[Use]:
+        return [use for use in self.uses if not use.is_lost]
 
-    def list_stale_workers(self) -> list[Worker]:
-        """Return the workers whose lost locks the client may still count."""
-        return [
-            worker
-            for worker in self.workers
-            if not worker.has_ended_knowably
-            and any(grant is not self.live for grant in worker.grants)
-        ]
+    def list_live_tokens(self, key: str) -> set[int]:
+        return {use.grant.token for use in self.list_live_uses() if key in use.keys}
 
     def list_candidates(self, action: Action) -> list[Worker]:
         """Return the workers for which `action` is possible."""
-        workers = [worker for worker in self.workers if not worker.has_ended]
-        stale = [worker for worker in workers if worker.grants and not self.has_live_lock(worker)]
+        busy = self.waiter and self.waiter.worker
+        workers = [each for each in self.workers if not each.has_ended and each is not busy]
         match action:
+            case Action.ASK:
+                return workers if self._kind is Kind.KEY else []
             case Action.RELEASE_AGAIN:
-                # The manual asks for one release after each True. Only a direct caller is protected from a further one.
-                return [worker for worker in workers if worker.is_plain and not worker.grants]
+                return [worker for worker in workers if not worker.grants]
+            case Action.RETRY if self._kind is Kind.REENTRANT:
+                # `handle_model.py` says which other routes re-enter.
+                return [worker for worker in workers if worker.style.acquire.is_direct]
             case Action.RETRY:
-                return [worker for worker in stale if worker.is_plain]
-            case Action.END:
-                return stale
+                return workers
         return [worker for worker in workers if worker.grants]
 
-    @property
-    def has_unnoticed_loss(self) -> bool:
-        return bool(self._unnoticed)
+    def _name(self, keys: tuple[str, ...]) -> tuple[str, ...]:
+        return keys if self._kind is Kind.KEY else THE_OBJECT
 
-    # -- evidence
+    # -- acquires
 
-    def _is_known_by_task(self, worker: Worker, route: Route) -> bool:
-        return self._host is not Host.THREADS and worker.acquires_itself and not route.is_wrapped
+    def list_obstacles(self, use: Use) -> list[Use]:
+        """Return the uses that keep a new one from a hold of its own."""
+        if self._kind.is_exclusive:
+            return [each for each in self.uses if set(each.keys) & set(use.keys)]
+        is_full = self._kind is Kind.SEMAPHORE and len(self.list_live_tokens("x")) == PERMITS
+        return self.list_live_uses() if is_full else []
 
-    def _is_known_by_context(self, worker: Worker, route: Route) -> bool:
-        acquire = worker.style.acquire
-        is_in_own_context = acquire.is_direct or acquire.carrier is Carrier.SYNC_TO_ASYNC
-        return is_in_own_context and route.carrier not in EXECUTORS
+    def find_use_to_enter(self, use: Use) -> Use | None:
+        """Return the use whose hold a new one enters. It is lost only if the client does not know that."""
+        own = [each for each in self.uses if each.worker is use.worker and not each.grant.is_lost]
+        return own[0] if own and self._kind is Kind.REENTRANT else None
 
-    def _is_known(self, worker: Worker, route: Route) -> bool:
-        return self._is_known_by_task(worker, route) or self._is_known_by_context(worker, route)
+    def shares_key_with_waiter(self, keys: tuple[str, ...]) -> bool:
+        return self.waiter is not None and bool(set(self.waiter.keys) & set(keys))
 
-    def must_get_grant(self, worker: Worker, route: Route) -> bool:
-        """Return whether `grant_of` must give the worker the live grant."""
-        return self.has_live_lock(worker) and self._is_known(worker, route)
+    def refuse(self, use: Use) -> None:
+        use.origin.note_acquire(self._name(use.keys), is_granted=False)
 
-    def _is_ignored_by_pool_thread(self, worker: Worker) -> bool:
-        style = worker.style
-        last_caller = self._last_pool_calls.get(style.release.carrier, worker)
-        return last_caller is not worker and style.key_object is not KeyObject.OWN
+    def begin(self, use: Use, grant: Any) -> None:
+        use.origin.note_acquire(self._name(use.keys), is_granted=True)
+        use.grant = grant
+        use.is_lost = any(each.is_lost and each.grant.token == grant.token for each in self.uses)
+        use.worker.grants.append(grant)
+        self.uses.append(use)
 
-    # -- events
+    def lose(self, use: Use) -> None:
+        use.is_lost = True
+        self.unclean_ends |= dict.fromkeys(use.keys, use.grant.token)
 
-    def acquire(self, worker: Worker, grant: Any) -> None:
-        """Record an `acquire_lock`, which was refused if `grant` is None."""
-        worker.acquires += 1
-        if worker.style.acquire.carrier in EXECUTORS:
-            self._last_pool_calls[worker.style.acquire.carrier] = worker
-        if grant is None:
-            return
-        stale_workers = self.list_stale_workers()
-        self._reached["a successor beside an unnoticed loss"] += self.has_unnoticed_loss
-        self._reached["a successor beside two stale workers"] += len(stale_workers) > 1
-        self._reached[Exemption.OWN_SUCCESSOR] += worker in stale_workers
-        worker.grants.append(grant)
-        self.live = grant
+    # -- releases
 
-    def lose(self) -> None:
-        self._unnoticed.append(self.live)
-        self.forget_live_lock()
-
-    def notice_losses(self) -> None:
-        self._unnoticed.clear()
-
-    def forget_live_lock(self) -> None:
-        self.live = None
-        self.is_live_released = False
-        self.is_release_ignored = False
-
-    def end(self, worker: Worker) -> None:
-        worker.has_ended = True
-        is_noticed = not any(lost is grant for lost in self._unnoticed for grant in worker.grants)
-        if worker.may_have_released:
-            self._reached[Exemption.END_AFTER_AMBIGUOUS_RELEASE] += 1
+    def list_subjects(self, origin: Origin, keys: tuple[str, ...]) -> list[Use]:
+        """Return the uses of which a call without a grant means one. There are several only among the lost uses of an object."""
+        if self._kind is Kind.KEY:
+            uses = [use for use in self.uses if set(keys) <= set(use.keys)]
+        elif own := [use for use in self.uses if origin.has_made(use.origin)]:
+            return own[-1:]
         else:
-            worker.has_ended_knowably = worker.acquires_itself and is_noticed
+            uses = [use for use in self.uses if use.is_lost]
+            if not any(use.grant.is_lost for use in uses):
+                uses += self.uses[:1]
+        if uses and origin.is_kept_from(uses[0].origin, self._name(keys)):
+            self._reached["the guard stops a call"] += 1
+            return []
+        return uses
 
-    def release(self, worker: Worker) -> bool:
-        """Record that a worker releases its newest lock. Return whether the key must be free afterwards."""
-        style = worker.style
-        is_live = self.has_live_lock(worker)
-        worker.grants.pop()
-        is_by_key = not style.releases_by_grant
-        has_own_key_object = style.key_object is KeyObject.OWN and worker.acquires == 1
-        if is_by_key and not has_own_key_object and not self._is_known(worker, style.release):
-            for each in self.workers:
-                each.may_have_released = True
-        if not is_live:
-            self._reached["a stale worker releases beside a live lock"] += self.live is not None
-            is_last = self.is_live_released and not self.list_stale_workers()
-            self._reached["the last stale worker frees a released successor"] += is_last
-            if is_last and is_by_key and self._is_ignored_by_pool_thread(worker):
-                self.is_release_ignored = True
-            return is_last and not self.is_release_ignored
-        self.is_live_released = True
-        is_ignored = self._is_ignored_by_pool_thread(worker)
-        if style.release.carrier in EXECUTORS and style.acquire.changes_thread:
-            self._last_pool_calls[style.release.carrier] = worker
-        if not is_by_key or self._is_known(worker, style.release):
-            self._reached["a successor is known by its task or context"] += is_by_key and bool(
-                self.list_stale_workers()
-            )
-            return True
-        if has_own_key_object:
-            self._reached["a successor is known by its key object"] += bool(
-                self.list_stale_workers()
-            )
-            return True
-        if is_ignored:
-            self._reached[Exemption.KEY_AFTER_OTHER_CALL] += 1
-            self.is_release_ignored = True
-            return False
-        if self.list_stale_workers():
-            self._reached[Exemption.AMBIGUOUS_SUCCESSOR] += 1
-            return False
-        self._reached["a stale worker's end lets its successor release"] += any(
-            each.has_ended_knowably for each in self.workers
-        )
-        return True
+    def end(self, use: Use, origin: Origin, *, is_for_acquirer: bool) -> None:
+        """End `use`. Whoever releases the grant of a lock that is known to be lost, as `on_lost` may, acts for its acquirer."""
+        self.uses.remove(use)
+        if self._kind is Kind.KEY:
+            origin.note_release(use.origin, use.keys)
+            if is_for_acquirer:
+                use.origin.note_release(use.origin, use.keys)
+        for key in use.keys:
+            if not use.is_lost and not self.list_live_tokens(key):
+                self.end_cleanly(key)
+
+    def end_cleanly(self, key: str) -> None:
+        self.checkpoints.pop(key, None)
+        self.unclean_ends.pop(key, None)

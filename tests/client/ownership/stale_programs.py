@@ -1,6 +1,7 @@
-"""Programs in which workers of one process take one key with `acquire_lock`, lose it, and go on beside their successors.
+"""Programs in which the workers of one client lose their locks, and go on beside the workers that come after them.
 
-A worker is a thread or a task. It reaches the client through wrappers, which hide more or less of who it is.
+A worker is a thread or a task. It reaches the client through wrappers, which hide more or less of who it is. The workers of one
+program all call by key, or all share one lock object.
 """
 
 from __future__ import annotations
@@ -16,24 +17,32 @@ from .actors import DIRECT, EXECUTORS, TASK_CARRIERS, Carrier, Host, Route
 if TYPE_CHECKING:
     from random import Random
 
+KEYS: Final = ("x", "y")
+PERMITS: Final = 2
 
-class KeyObject(enum.Enum):
-    CONSTANT = "KEY"
-    """All workers pass one `str` object."""
-    OWN = "key"
-    """The worker computes the key once."""
-    RECOMPUTED = "build_key()"
-    """The worker computes the key for each call."""
+
+class Kind(enum.Enum):
+    KEY = "calls by key"
+    EXCLUSIVE = "one exclusive lock object"
+    REENTRANT = "one lock object with reentrant=True"
+    READER = "one reader object"
+    SEMAPHORE = "one semaphore object"
+
+    @property
+    def is_exclusive(self) -> bool:
+        return self not in (Kind.READER, Kind.SEMAPHORE)
 
 
 @dataclass(frozen=True)
 class Style:
     """How a worker calls the client."""
 
+    keys: tuple[str, ...]
+    names: tuple[str, ...]
+    """Those of its keys that it passes to `release_lock` and `grant_of`."""
     acquire: Route = DIRECT
     ask: Route = DIRECT
     release: Route = DIRECT
-    key_object: KeyObject = KeyObject.OWN
     releases_by_grant: bool = False
 
 
@@ -44,25 +53,34 @@ class Loss(enum.Enum):
 
 @dataclass(frozen=True)
 class Acquire:
-    """A new worker calls `acquire_lock`."""
+    """A new worker acquires."""
 
     style: Style
+    waits: bool = False
 
 
 @dataclass(frozen=True)
 class Lose:
-    """The live lock is lost."""
-
     loss: Loss
     is_noticed: bool
+    position: int
+    """Chooses among the live locks."""
+
+
+@dataclass(frozen=True)
+class Visit:
+    """A lock that is outside the rule takes a key that the store has free, and releases it."""
+
+    key: str
+    is_of_same_client: bool
 
 
 class Action(enum.Enum):
     ASK = "calls grant_of"
-    RELEASE = "releases its lock"
+    RELEASE = "releases, as it must after each grant"
     RELEASE_AGAIN = "releases although it has no lock, after a release or a refusal"
-    RETRY = "acquires again, and has not released its lost lock"
-    END = "ends without releasing its lost lock"
+    RETRY = "acquires again"
+    END = "ends, and leaves its releases to another worker"
 
 
 @dataclass(frozen=True)
@@ -72,12 +90,15 @@ class Act:
     """Chooses among the workers for which the action is possible, oldest first. -1 is the newest."""
 
 
-Step = Acquire | Lose | Act
+Step = Acquire | Lose | Visit | Act
 
 
 @dataclass(frozen=True)
 class StaleProgram:
     host: Host
+    kind: Kind
+    keys: tuple[str, ...]
+    """Those of the lock object, or all that the calls by key use."""
     steps: tuple[Step, ...]
 
 
@@ -95,37 +116,40 @@ WRAPPERS: Final = {
         Route(Carrier.EXECUTOR),
     ],
 }
-ACTIONS: Final = [Action.ASK, Action.RELEASE] * 3 + [Action.RELEASE_AGAIN, Action.RETRY, Action.END]
+KINDS: Final = [Kind.KEY] * 3 + [Kind.EXCLUSIVE, *Kind]
+ACTIONS: Final = [*[Action.RELEASE] * 2, Action.RELEASE_AGAIN, Action.RETRY, *Action]
 
 
-def _draw_style(random: Random, host: Host) -> Style:
+def _draw_style(random: Random, host: Host, kind: Kind, keys: tuple[str, ...]) -> Style:
     choose = random.choice
     wrapper = choose(WRAPPERS[host])
     routes = choose([[DIRECT], [wrapper], [DIRECT, wrapper], WRAPPERS[host]])
-    return Style(
-        acquire=choose(routes),
-        ask=choose(routes),
-        release=choose(routes),
-        key_object=choose(list(KeyObject)),
-        releases_by_grant=choose([False] * 5 + [True]),
-    )
+    names = keys
+    if kind is Kind.KEY:
+        keys = choose([keys, keys[:1], keys[-1:]])
+        names = choose([keys, keys[:1], keys[-1:]])
+    by_grant = choose([False] * 5 + [True])
+    return Style(keys, names, choose(routes), choose(routes), choose(routes), by_grant)
 
 
 def generate_program(random: Random, host: Host) -> StaleProgram:
-    """Generate rounds, in each of which a worker acquires, some workers act, and the lock is usually lost."""
+    """Generate rounds, in each of which a lock is usually lost, a new worker acquires, and some workers act."""
     choose = random.choice
+    kind = choose(KINDS)
+    keys = choose([KEYS[:1], KEYS]) if kind.is_exclusive else KEYS[:1]
     # The workers of a real program often run the same code.
-    styles = [_draw_style(random, host) for _ in range(random.randint(1, 3))]
+    styles = [_draw_style(random, host, kind, keys) for _ in range(random.randint(1, 3))]
     steps: list[Step] = [Acquire(choose(styles))]
-    for _ in range(random.randint(1, 4)):
-        if choose([True, True, True, False]):
-            steps.append(Lose(choose(list(Loss)), is_noticed=choose([True, False])))
-        if choose([False, False, True]):
-            steps.append(Act(choose([Action.RETRY, Action.END]), choose([0, -1])))
-        steps.append(Acquire(choose(styles)))
+    if kind is Kind.REENTRANT:
+        steps += [Act(Action.RETRY, 0)] * random.randint(0, 2)
+    for _ in range(random.randint(1, 3)):
+        lose = Lose(choose(list(Loss)), choose([True, False]), choose([0, -1]))
+        acquire = Acquire(choose(styles), waits=choose([False, True]))
+        steps += choose([[lose, acquire], [lose, acquire], [acquire, lose], [acquire]])
+        if choose([False, False, False, True]):
+            steps.append(Visit(choose(keys), is_of_same_client=choose([False, True])))
         steps += [Act(choose(ACTIONS), choose([0, -1, 1])) for _ in range(random.randint(0, 3))]
-    steps += [Act(Action.RELEASE, choose([0, -1, 1])) for _ in range(random.randint(0, 4))]
-    return StaleProgram(host, tuple(steps))
+    return StaleProgram(host, kind, keys, tuple(steps))
 
 
 def programs(host: Host) -> st.SearchStrategy[StaleProgram]:

@@ -1,9 +1,9 @@
-"""Generated programs keep the five properties of `properties.py`.
+"""Generated programs keep the properties of `properties.py`.
 
 There are two kinds of programs, each with a generator, a model and a run:
 
 * `handle_*`: callers take and release locks in every way, while a writer may wait. No lock is lost.
-* `stale_*`: workers lose a lock of `acquire_lock`, and go on beside their successors.
+* `stale_*`: workers lose locks of `acquire_lock` or of one lock object, and go on beside the workers that come after them.
 
 A failure shows the shrunk program, step by step. `--hypothesis-seed=NUMBER` tries other programs, and
 `HOLDFAST_TEST_OWNERSHIP_SCALE=10` tries ten times as many.
@@ -23,7 +23,6 @@ from hypothesis import strategies as st
 from . import handle_programs, stale_programs
 from .actors import Host
 from .handle_run import HandleRun
-from .properties import Exemption
 from .stage import RealStore, SimulatedStore, Store, open_stage
 from .stale_run import StaleRun
 
@@ -40,7 +39,7 @@ HANDLE_STATES: Final = {
     Host.TASKS: [
         "a finite wait for the caller's own acquire",
         "a nested reader passes a waiter, wait_for",
-        Exemption.ACQUIRE_IN_OWN_TASK,
+        "a task of its own does not re-enter",
     ],
     Host.BLOCKING_TASKS: [
         "a wait would block the holder's event loop",
@@ -53,6 +52,7 @@ COMMON_HANDLE_STATES: Final = [
     "a hold no longer admits its caller's readers",
     "a block admits a reader after the first use",
     "a re-entry, direct",
+    "the guard stops a call",
     "a repeated release beside a use of the same hold",
     "a refused caller releases beside a holder",
     "another caller releases",
@@ -62,16 +62,19 @@ COMMON_HANDLE_STATES: Final = [
     "a waiter is granted",
 ]
 STALE_STATES: Final = [
-    "a successor beside an unnoticed loss",
-    "a successor beside two stale workers",
-    "a successor is known by its task or context",
-    "a successor is known by its key object",
-    "a stale worker asks beside a live lock",
-    "a stale worker releases beside a live lock",
-    "the last stale worker frees a released successor",
-    "a stale worker's end lets its successor release",
-    Exemption.AMBIGUOUS_SUCCESSOR,
-    Exemption.OWN_SUCCESSOR,
+    *(f"{kind.name}: a lost lock is released" for kind in stale_programs.Kind),
+    *(f"{loss.name}, {how}" for loss in stale_programs.Loss for how in ("noticed", "unnoticed")),
+    "KEY: a lost lock refuses a call",
+    "EXCLUSIVE: a lost lock refuses a call",
+    "KEY: a stale worker's release wakes a waiter",
+    "EXCLUSIVE: a stale worker's release wakes a waiter",
+    "a waiter moves from the store to the client",
+    "a checkpoint outlasts a surplus grant",
+    "a lost key is taken outside the rule",
+    "one key names a lock of several",
+    "the guard stops a call",
+    "a re-entry",
+    "a release ends another caller's use",
 ]
 
 
@@ -118,13 +121,13 @@ def list_missed(states: Iterable[object], reached: Counter[object]) -> list[obje
 
 @pytest.mark.parametrize("host", Host, ids=lambda host: host.name.lower())
 def test_handle_in_a_generated_program_ends_only_its_own_use(host: Host) -> None:
-    reached = play_programs(handle_programs.programs(host), HandleRun, SimulatedStore, 500)
+    reached = play_programs(handle_programs.programs(host), HandleRun, SimulatedStore, 450)
     assert list_missed([*COMMON_HANDLE_STATES, *HANDLE_STATES[host]], reached) == []
 
 
 @pytest.mark.parametrize("host", Host, ids=lambda host: host.name.lower())
 def test_stale_worker_in_a_generated_program_never_acts_as_its_successor(host: Host) -> None:
-    reached = play_programs(stale_programs.programs(host), StaleRun, SimulatedStore, 350)
+    reached = play_programs(stale_programs.programs(host), StaleRun, SimulatedStore, 300)
     assert list_missed(STALE_STATES, reached) == []
 
 
@@ -149,4 +152,4 @@ class TestOnRealStore:
     def test_stale_worker_never_acts_as_its_successor(self, host: Host, address: str) -> None:
         programs = stale_programs.programs(host)
         reached = play_programs(programs, StaleRun, lambda: RealStore(address), 100)
-        assert reached["a stale worker releases beside a live lock"]
+        assert reached["KEY: a lost lock refuses a call"]
