@@ -107,7 +107,9 @@ async def test_only_a_child_task_of_the_holder_can_reenter(hf, key):
 
     sibling = asyncio.create_task(enter())  # it first runs inside the block
     with hf.lock(key) as outer:
-        assert await asyncio.create_task(enter()) is outer
+        inner = await asyncio.create_task(enter())
+        assert (inner.token, inner.remaining()) == (outer.token, 0.0)
+        assert outer.remaining() > 0.0
         with pytest.raises(holdfast.NotAcquired, match="held by another caller") as refused:
             await sibling
     assert "reentrant" not in str(refused.value)

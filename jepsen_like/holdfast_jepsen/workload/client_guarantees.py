@@ -81,16 +81,18 @@ async def check_reentrancy(
 ) -> None:
     """Acquire a held lock again from the same task, and `report` any violation of the reentrancy rules.
 
-    A reentrant acquire of the same keys must return the same grant. For an exclusive lock, any other overlapping acquire must
-    fail at once instead of deadlocking.
+    A reentrant acquire of the same keys must return a grant of its own with the same token. For an exclusive lock, any other
+    overlapping acquire must fail at once instead of deadlocking.
     """
     if grant.remaining() <= 0.0:
         return
     asked: Any = grant.keys if len(grant.keys) > 1 else grant.key
     terms: dict[str, Any] = {"mode": grant.mode, "limit": grant.limit}
     async with library.lock(asked, reentrant=True, **terms) as inner:
-        if inner is not grant:
+        if inner.token != grant.token:
             report(f"the holder of token {grant.token} entered again, and got {inner.token}")
+        if inner is grant:
+            report(f"the holder of token {grant.token} entered again, and shares its grant")
     if grant.mode == "shared":
         return
     asked_at = clock.now()

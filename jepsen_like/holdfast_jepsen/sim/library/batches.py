@@ -264,14 +264,14 @@ class _Batch:
         expect("the results of the other calls", {*others}, {True})
 
     async def _release_late(self) -> None:
-        """Check that a caller that has lost its lock cannot release that of its successor, however many calls it has made since."""
+        """Check that a lost lock has no successor in its client before its release, however many calls have been made since."""
         client = self._client
 
-        async def acquire() -> bool:
-            return await client.acquire_lock("a")
+        def start_successor(wait: float) -> asyncio.Task[bool]:
+            async def acquire() -> bool:
+                return await client.acquire_lock("a", wait)
 
-        async def release() -> None:
-            await client.release_lock("a")
+            return asyncio.create_task(acquire(), context=contextvars.Context())
 
         await client.acquire_lock("a")
         await self._rival.force_release("a", reason="a batch", operator="the harness")
@@ -279,9 +279,13 @@ class _Batch:
         for number in range(self._rng.choice((0, 140))):
             await client.acquire_lock(f"k{number}")
             await client.release_lock(f"k{number}")
-        successor = asyncio.create_task(acquire(), context=contextvars.Context())
+        expect("a successor has the key before the release", await start_successor(0), False)
+        successor = start_successor(LONG)
+        await asyncio.sleep(TURN)
+        expect("the successor's wait has ended before the release", successor.done(), False)
+        expect("the result of the lost lock's release", await client.release_lock("a"), False)
         expect("the successor has the key", await successor, True)
-        await asyncio.create_task(release())
+        await client.release_lock("a")
         expect("the key is locked after a late release", await self._rival.is_locked("a"), True)
 
     # Steps and checks.
