@@ -83,10 +83,11 @@ def test_thread_waits_for_its_own_lock_until_another_thread_releases_it(
 
 def test_wait_without_a_timeout_outlasts_the_longest_request(connect, key, pool, monkeypatch):
     monkeypatch.setattr(mutex_module, "WAIT_SECONDS_MAX", 0.02)
-    waiter, requests = connect(), []
-    plain_lock = waiter.lock
-    monkeypatch.setattr(waiter, "lock", lambda key: requests.append(key) or plain_lock(key))
-    mutex = Mutex(waiter, key)
+    mutex, requests = Mutex(connect(), key), []
+    plain_acquire = mutex._lock.acquire
+    monkeypatch.setattr(
+        mutex._lock, "acquire", lambda wait: requests.append(wait) or plain_acquire(wait)
+    )
     with connect().lock(key):
         outcome = pool.submit(mutex.acquire)
         block_until(lambda: len(requests) > 4 or outcome.done())
@@ -96,17 +97,10 @@ def test_wait_without_a_timeout_outlasts_the_longest_request(connect, key, pool,
 
 
 def test_successor_that_the_store_has_granted_waits_for_the_release_of_the_lost_lock(
-    connect, key, pool, monkeypatch
+    connect, key, pool, caplog
 ):
     """Both threads pass the empty mutex and queue at the store, which grants the second when the first loses its lock."""
     hf, operator = connect(), connect()
-    given_back, plain_wait = [], mutex_module._Acquired.wait_for_end
-
-    def note_and_wait(earlier, seconds):
-        given_back.append(True)
-        plain_wait(earlier, seconds)
-
-    monkeypatch.setattr(mutex_module._Acquired, "wait_for_end", note_and_wait)
     mutex = Mutex(hf, key)
     with operator.lock(key):
         first = pool.submit(mutex.acquire, timeout=PATIENCE_SECONDS)
@@ -117,8 +111,8 @@ def test_successor_that_the_store_has_granted_waits_for_the_release_of_the_lost_
     stale = mutex.grant
     operator.force_release(key, token=stale.token, reason="stuck", operator="ops")
 
-    block_until(lambda: given_back)
-    assert not operator.is_locked(key)
+    block_until(lambda: "cannot be acquired here" in caplog.text)
+    block_until(lambda: not operator.is_locked(key))
     assert (second.done(), mutex.grant, mutex.acquire(False)) == (False, stale, False)
     with pytest.raises(holdfast.LockLost):
         mutex.release()

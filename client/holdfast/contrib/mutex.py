@@ -1,28 +1,18 @@
 """An adapter for libraries that expect a `threading.Lock`.
 
-`release()` takes no handle, and any thread may call it. So it is unambiguous only while a mutex has one acquire at a time:
-
-    time 0   thread A acquires the mutex, and stalls until its lock is lost
-    time 1   the store grants the key to thread B. If B went ahead, A's `release()` would free B's lock
-    time 2   so B gives the key back as unused, and asks again once A has released the mutex
-
-A signal handler may raise anywhere, so the mutex's state changes in single steps, under no lock.
+`release()` takes no handle, and any thread may call it. That is unambiguous because a mutex is one exclusive lock object, which has
+at most one unreleased acquire (`sessions/claims.py`).
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
-import os
-import threading
 import time
-from functools import partial
 from typing import Final, Unpack
 
 from holdfast.blocking import BlockingGrant, BlockingLock, Client
-from holdfast.errors import Deadlock, LockLost, NotAcquired
-from holdfast.exits import is_work_failure
-from holdfast.grant import hold_of
+from holdfast.errors import Deadlock, NotAcquired
+from holdfast.lock import LockEntry
 from holdfast.options import HoldKeywords
 from holdfast.runtime.blocks import GuardedBlock
 from holdfast.runtime.clock import BootClock
@@ -34,8 +24,6 @@ WAIT_SECONDS_MAX: Final = 86_400.0
 """The longest wait of one request. It is finite, because the client refuses an endless wait for a key that its thread acquired."""
 CYCLE_PAUSE_SECONDS: Final = 0.2
 """The pause before a request is repeated that a cluster has refused as a deadlock."""
-RECHECK_SECONDS: Final = 1.0
-"""The longest wait for a wake-up, which an interrupted thread may have failed to pass on."""
 
 _REFUSED_OPTIONS: Final = {
     "wait": "pass timeout= to acquire",
@@ -48,26 +36,7 @@ _HELD_CODES: Final = (Code.HELD, Code.WAIT_TIMEOUT)
 """The codes of `NotAcquired` which mean that somebody has the lock, and not that its key is closed."""
 
 
-class _Acquired:
-    """An acquire of a mutex. Each has a lock object of its own, whose release can therefore mean no other."""
-
-    grant: BlockingGrant
-
-    def __init__(self, lock: BlockingLock[BlockingGrant]) -> None:
-        self.lock = lock
-        self._unreleased = threading.Lock()
-        self._unreleased.acquire()
-
-    def wait_for_end(self, seconds: float) -> None:
-        if self._unreleased.acquire(timeout=seconds):
-            self.announce_end()  # to the next waiter
-
-    def announce_end(self) -> None:
-        with contextlib.suppress(RuntimeError):  # it was announced before
-            self._unreleased.release()
-
-
-class Mutex(GuardedBlock[_Acquired]):
+class Mutex(GuardedBlock[LockEntry]):
     """An exclusive lock on one key, with the interface of `threading.Lock`.
 
     Any thread may release it, and the thread that acquired it may wait for it again. Until an acquire is released, the same
@@ -90,19 +59,17 @@ class Mutex(GuardedBlock[_Acquired]):
                 raise TypeError(f"a Mutex has no option {name!r}: {remedy}")
         if not isinstance(key, str):
             raise TypeError(f"a Mutex takes one key as text, not {type(key).__name__}")
-        self._create_lock = partial(client.lock, key, **options)
-        if not isinstance(self._create_lock(), BlockingLock):
+        self._lock: BlockingLock[BlockingGrant] = client.lock(key, **options)
+        if not isinstance(self._lock, BlockingLock):
             raise TypeError("a Mutex blocks its thread, so it needs a client from connect_sync")
         self._client = client
         self._key = key
-        self._acquired: dict[int, _Acquired] = {}
-        """The unreleased acquire, by process id. A forked child waits for its parent at the store."""
 
     @property
     def grant(self) -> BlockingGrant | None:
         """The grant of the unreleased acquire, with its `fence` and `is_lost`, or None if there is none."""
-        acquired = self._find_use()
-        return None if acquired is None else acquired.grant
+        use = self._find_use()
+        return None if use is None else use.hold.find_grant(use)
 
     def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
         """Acquire the lock.
@@ -144,34 +111,22 @@ class Mutex(GuardedBlock[_Acquired]):
 
     def __enter__(self) -> BlockingGrant:
         """Wait for the lock without limit, and return its grant."""
-        return self._acquire_until(math.inf).grant
+        return self._acquire_until(math.inf)
 
-    def _find_use(self) -> _Acquired | None:
-        return self._acquired.get(os.getpid())
+    def _find_use(self) -> LockEntry | None:
+        """Return the unreleased acquire. Unlike a lock object's `release`, that of a mutex is open to a refused caller."""
+        return self._lock._find_unreleased_acquire()  # noqa: SLF001 - a lock's interface for its adapter
 
-    def _end_use(self, use: _Acquired | None, error: BaseException | None) -> None:
+    def _end_use(self, use: LockEntry | None, error: BaseException | None) -> None:
         """Release the lock. A loss raises `LockLost`, unless the block has raised another exception."""
         if use is None:
             raise RuntimeError("the mutex cannot be released, because it is not acquired")
-        self._forget(use)
-        try:
-            use.lock.release(failed=is_work_failure(error))
-        except LockLost:
-            if error is None:
-                raise
+        self._lock._end_use(use, error)  # noqa: SLF001 - as above
 
-    def _finish_use(self, use: _Acquired, error: BaseException | None) -> None:
-        self._forget(use)
-        with contextlib.suppress(RuntimeError, LockLost):  # nothing is left to release
-            use.lock.release(failed=is_work_failure(error))
+    def _finish_use(self, use: LockEntry, error: BaseException | None) -> None:
+        self._lock._finish_use(use, error)  # noqa: SLF001 - as above
 
-    def _forget(self, use: _Acquired) -> None:
-        pid = os.getpid()
-        if pid in self._acquired and self._acquired[pid] is use:
-            del self._acquired[pid]
-        use.announce_end()
-
-    def _acquire_until(self, deadline: float) -> _Acquired:
+    def _acquire_until(self, deadline: float) -> BlockingGrant:
         """Acquire the lock by `deadline`, or raise `NotAcquired`.
 
         The last try does not wait. A wait also times out if the store fails meanwhile, which shows no holder.
@@ -179,8 +134,7 @@ class Mutex(GuardedBlock[_Acquired]):
         while True:
             is_last_try = BootClock.now() >= deadline
             try:
-                if (acquired := self._try_acquire(deadline)) is not None:
-                    return acquired
+                return self._lock.acquire(wait=_limit_wait(deadline))
             except Deadlock:
                 # A cycle of threads proves nothing here: another thread may release one of its locks, or a timeout may end it.
                 time.sleep(min(CYCLE_PAUSE_SECONDS, _limit_wait(deadline)))
@@ -189,25 +143,6 @@ class Mutex(GuardedBlock[_Acquired]):
                     raise
             if is_last_try:
                 raise NotAcquired("the mutex is held", keys=(self._key,), code=Code.WAIT_TIMEOUT)
-
-    def _try_acquire(self, deadline: float) -> _Acquired | None:
-        """Make at most one request to the store. Return None if an earlier acquire of this mutex is not released."""
-        while (earlier := self._find_use()) is not None:
-            if (seconds := _limit_wait(deadline)) <= 0.0:
-                return None
-            earlier.wait_for_end(min(seconds, RECHECK_SECONDS))
-        acquired = _Acquired(self._create_lock())
-        try:
-            acquired.grant = acquired.lock.acquire(wait=_limit_wait(deadline))
-            if self._acquired.setdefault(os.getpid(), acquired) is acquired:
-                return acquired  # no call may follow, because a signal handler could raise in it
-            # An ordinary release would erase the key's checkpoint and its unclean end.
-            hold_of(acquired.grant).outcome = "unused"
-            self._finish_use(acquired, None)
-        except BaseException as error:
-            self._finish_use(acquired, error)
-            raise
-        return None
 
 
 def _choose_wait(blocking: bool, timeout: float | None) -> float:
