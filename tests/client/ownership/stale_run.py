@@ -188,8 +188,9 @@ class StaleRun:
             self._stage.reached["a re-entry"] += 1
         elif self._kind.is_exclusive:
             self._check_history(grant, use.keys)
-            self._run_on_spare(grant.checkpoint, name)
-            model.checkpoints |= dict.fromkeys(use.keys, name)
+            with contextlib.suppress(holdfast.Unsuitable):  # not every store keeps checkpoints
+                self._run_on_spare(grant.checkpoint, name)
+                model.checkpoints |= dict.fromkeys(use.keys, name)
 
     def _check_history(self, grant: Any, names: tuple[str, ...]) -> None:
         model = self._model

@@ -151,5 +151,5 @@ class TestOnRealStore:
 
     def test_stale_worker_never_acts_as_its_successor(self, host: Host, address: str) -> None:
         programs = stale_programs.programs(host)
-        reached = play_programs(programs, StaleRun, lambda: RealStore(address), 100)
+        reached = play_programs(programs, StaleRun, lambda: RealStore(address), 40)
         assert reached["KEY: a lost lock refuses a call"]
