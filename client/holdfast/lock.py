@@ -195,7 +195,7 @@ class SharableLock(ActsWhenUsed):
         Only if there is none, it is the caller's own block. Raise `RuntimeError` if the caller's acquire failed, and it has no use.
         """
         claims = self._get_claims()
-        entry = self._reserve_own_acquire(origin) if claims.has_served(origin) else None
+        entry = self._reserve_own_acquire(origin) if claims.may_have_served(origin) else None
         is_refused = entry is None and origin.has_no_lock(claims.scope, self._keys[0])
         if entry is None and not is_refused:
             entry = self._reserve_other_acquire(claims)

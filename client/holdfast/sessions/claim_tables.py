@@ -79,11 +79,15 @@ class ObjectClaims(ClaimTable):
         super().__init__()
         self._is_exclusive = is_exclusive
         self._open: dict[Claim, None] = {}
-        self._acquirers: weakref.WeakSet[Caller] = weakref.WeakSet()
+        self._acquirers: weakref.WeakSet[Caller] | None = (
+            None if is_exclusive else weakref.WeakSet()
+        )
 
-    def has_served(self, origin: Origin) -> bool:
-        """Return whether a caller of `origin` has ever acquired the object. Only then can it have a use of its own."""
-        return any([each in self._acquirers for each in origin.own + origin.earlier])  # noqa: C419 - a generator can swallow Ctrl-C
+    def may_have_served(self, origin: Origin) -> bool:
+        """Return False if `origin` has no use of its own, which spares a worker the search among a dispatcher's many permits."""
+        if self._acquirers is None:
+            return True
+        return any(map(self._acquirers.__contains__, origin.own + origin.earlier))
 
     def list_for_release(self) -> list[Claim]:
         """Return the claims in the order in which a caller without one of its own ends them: the lost ones, and then all."""
@@ -92,7 +96,8 @@ class ObjectClaims(ClaimTable):
     @override
     def add(self, claim: Claim) -> Claim | None:
         self._open[claim] = None
-        self._acquirers.update(claim.acquirers)
+        if self._acquirers is not None:
+            self._acquirers.update(claim.acquirers)
         oldest = self._find_oldest()
         return None if oldest is None or oldest.token == claim.token else oldest
 
