@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import operator
 import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -30,7 +31,7 @@ from holdfast.sessions.claims import Claim
 from holdfast.sessions.context_holds import is_in_context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Iterable
 
     from holdfast.grant import Grant
     from holdfast.locking.core import ClientCore
@@ -66,6 +67,7 @@ class LockEntry:
         "has_cancelled",
         "hold",
         "is_block",
+        "is_reserved",
         "outer_read",
         "task",
     )
@@ -83,6 +85,7 @@ class LockEntry:
         if claim is not None:
             claim.find_entry, self._releases = weakref.ref(self), itertools.count()
         self.has_cancelled: bool = False
+        self.is_reserved: bool = False
         self.block_caller: object = None
         """The task or thread of a blocking `with`. Its hold forgets the caller if the block releases it early."""
         self.outer_read: ClientHold | None = None
@@ -95,6 +98,7 @@ class LockEntry:
 
     def reserve(self) -> bool:
         """Return True to only one of the calls of `release()` that choose this acquire at the same time."""
+        self.is_reserved = True
         return next(self._releases) == 0
 
     def is_of(self, caller: object) -> bool:
@@ -195,7 +199,7 @@ class SharableLock(ActsWhenUsed):
         Only if there is none, it is the caller's own block. Raise `RuntimeError` if the caller's acquire failed, and it has no use.
         """
         claims = self._get_claims()
-        entry = self._reserve_own_acquire(origin) if claims.may_have_served(origin) else None
+        entry = self._reserve_own_acquire(claims, origin)
         is_refused = entry is None and origin.has_no_lock(claims.scope, self._keys[0])
         if entry is None and not is_refused:
             entry = self._reserve_other_acquire(claims)
@@ -209,28 +213,36 @@ class SharableLock(ActsWhenUsed):
             entry.hold.mark_failed()
         return entry
 
-    def _reserve_own_acquire(self, origin: Origin) -> LockEntry | None:
-        for entry in reversed(list(self._entries)):
+    def _reserve_own_acquire(self, claims: ObjectClaims, origin: Origin) -> LockEntry | None:
+        uses: Iterable[object]
+        if self._options.mode == "exclusive":
+            uses = reversed(list(self._entries))
+        else:
+            uses = map(operator.call, reversed(claims.list_own_uses(origin)))
+        for entry in uses:
+            if not (isinstance(entry, LockEntry) and entry in self._entries):
+                continue
             is_own = entry.claim is not None and origin.is_among(entry.claim.acquirers)
             if is_own and entry.is_open and entry.reserve():
                 return entry
         return None
 
     def _reserve_other_acquire(self, claims: ObjectClaims) -> LockEntry | None:
-        for claim in claims.list_for_release():
-            entry = claim.find_entry()
-            if isinstance(entry, LockEntry) and entry in self._entries and entry.reserve():
-                if (reentries := entry.hold.reentries) is not None:
-                    others = [it for it in list(self._entries) if it is not entry and it.claim]
-                    reentries.note_release_by_other(others)
-                return entry
-        return None
-
-    def _find_unreleased_acquire(self) -> LockEntry | None:
-        """Return the oldest acquire of this process for which `release` has not been called, and an open one if there is any."""
-        claims = self._get_claims()
-        acquires = [it for it in list(self._entries) if it.claim and it.claim.table is claims]
-        return max(acquires, key=lambda each: each.is_open, default=None)
+        """Reserve another caller's use. If other threads take the listed ones first, a newer one may be left, so look again."""
+        missed: set[tuple[Claim, bool]] = set()
+        while True:
+            count_before = len(missed)
+            for claim in claims.list_for_release():
+                entry = claim.find_entry()
+                if isinstance(entry, LockEntry) and entry in self._entries and entry.reserve():
+                    if (reentries := entry.hold.reentries) is not None:
+                        others = [it for it in list(self._entries) if it is not entry and it.claim]
+                        reentries.note_release_by_other(others)
+                    return entry
+                # A use whose acquire has not returned yet can be missed once more, as a taken one.
+                missed.add((claim, isinstance(entry, LockEntry) and entry.is_reserved))
+            if len(missed) == count_before:
+                return None
 
     def _find_leftover_acquire(self) -> LockEntry | None:
         """Return an acquire whose release was interrupted, or else one that has ended by its grant or in the parent process."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import weakref
 from typing import TYPE_CHECKING, override
 
@@ -11,6 +12,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from holdfast.sessions.callers import Caller, Origin
+
+type _Use = weakref.ref[object]
+"""A weak reference to the `LockEntry` of a claim."""
+type _UsesByCaller = weakref.WeakKeyDictionary[Caller, dict[_Use, int]]
 
 
 class KeyClaims(ClaimTable):
@@ -79,15 +84,20 @@ class ObjectClaims(ClaimTable):
         super().__init__()
         self._is_exclusive = is_exclusive
         self._open: dict[Claim, None] = {}
-        self._acquirers: weakref.WeakSet[Caller] | None = (
-            None if is_exclusive else weakref.WeakSet()
-        )
+        if not is_exclusive:  # an exclusive object has too few uses to need an index
+            self._uses: _UsesByCaller = weakref.WeakKeyDictionary()
+            """Each caller's uses, with their numbers. A completed one stays, because its `release()` may still come."""
+            self._numbers = itertools.count()
 
-    def may_have_served(self, origin: Origin) -> bool:
-        """Return False if `origin` has no use of its own, which spares a worker the search among a dispatcher's many permits."""
-        if self._acquirers is None:
-            return True
-        return any(map(self._acquirers.__contains__, origin.own + origin.earlier))
+    def list_own_uses(self, origin: Origin) -> list[_Use]:
+        """Return the uses of a shared object that the callers of `origin` have acquired, oldest first. Some may have ended."""
+        groups = [uses for each in origin.own + origin.earlier if (uses := self._uses.get(each))]
+        if len(groups) == 1:
+            return list(groups[0])
+        numbers: dict[_Use, int] = {}
+        for uses in groups:
+            numbers.update(uses)
+        return sorted(numbers, key=numbers.__getitem__)
 
     def list_for_release(self) -> list[Claim]:
         """Return the claims in the order in which a caller without one of its own ends them: the lost ones, and then all."""
@@ -96,8 +106,11 @@ class ObjectClaims(ClaimTable):
     @override
     def add(self, claim: Claim) -> Claim | None:
         self._open[claim] = None
-        if self._acquirers is not None:
-            self._acquirers.update(claim.acquirers)
+        if not self._is_exclusive:
+            entry, number = claim.find_entry(), next(self._numbers)
+            for caller in claim.acquirers:
+                uses = self._uses.get(caller) or self._uses.setdefault(caller, {})
+                uses[weakref.ref(entry, uses.pop)] = number
         oldest = self._find_oldest()
         return None if oldest is None or oldest.token == claim.token else oldest
 
