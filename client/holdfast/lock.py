@@ -244,6 +244,12 @@ class SharableLock(ActsWhenUsed):
             if len(missed) == count_before:
                 return None
 
+    def _find_unreleased_acquire(self) -> LockEntry | None:
+        """Return the oldest acquire of this process for which `release` has not been called, and an open one if there is any."""
+        claims = self._get_claims()
+        acquires = [it for it in list(self._entries) if it.claim and it.claim.table is claims]
+        return max(acquires, key=lambda each: each.is_open, default=None)
+
     def _find_leftover_acquire(self) -> LockEntry | None:
         """Return an acquire whose release was interrupted, or else one that has ended by its grant or in the parent process."""
         acquires = [each for each in list(self._entries) if not each.is_block]
