@@ -157,7 +157,7 @@ async def test_call_excludes_an_equal_argument_and_its_printed_key(clients, hf, 
 async def test_lone_surrogate_in_a_key_is_a_bad_request_also_for_reads(hf, key):
     for call in (hf.acquire_lock, hf.is_locked, hf.list_locks):
         with pytest.raises(holdfast.BadRequest, match="lone surrogate"):
-            call(f"{key}/caf\udce9")
+            call(f"{key}/name\udce9")
 
 
 async def test_is_locked_tells_whether_anybody_holds_the_key(clients, hf, key):

@@ -14,7 +14,7 @@ from holdfast.contrib.mutex import Mutex
 from holdfast.keys.key_templates import KeyTemplates, canonical_key_text
 
 ACCENTS = "a" + "\u0315" * 25_000 + "\u0300" * 25_000
-SURROGATE = "caf\udce9"
+SURROGATE = "name\udce9"
 
 
 class Order:
