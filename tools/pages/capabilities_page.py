@@ -102,7 +102,8 @@ _ONCE_IN_SQL: Final = """
 
 | topic | behaviour |
 | --- | --- |
-| room | Only the disk limits the records. On a full disk `once` raises `LimitReached` before the handler runs. \
+| room | Only the disk limits the records. On a full disk `once` raises `LimitReached` before the handler runs, \
+and other calls raise `Unreachable` with that cause. \
 If the disk fills while the handler runs, the key is left in doubt. |
 | retention | Measured by the database's wall clock. \
 A key in doubt never expires. |

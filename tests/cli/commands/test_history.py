@@ -43,7 +43,7 @@ def test_timestamp_option_parses_supported_formats(written: str, meant: datetime
         "1.2.2027",
         "noon",
         "",
-        "1" * 400,
+        "1" * 100,
     ],
 )
 def test_timestamp_option_rejects_ambiguous_values(written: str) -> None:
