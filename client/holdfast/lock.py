@@ -140,9 +140,8 @@ class SharableLock(ActsWhenUsed):
         if (own := self._find_own_block(caller)) is not None:
             return own
         entries = [each for each in list(self._entries) if each.is_open]
-        for entry in reversed(
-            entries
-        ):  # the block may have released its lock, and acquired it again
+        # The block may have released its lock, and acquired it again.
+        for entry in reversed(entries):
             if entry.is_of(caller):
                 return entry
         entries.sort(key=lambda each: not (each.is_block and is_in_context(each.hold)))
