@@ -74,7 +74,7 @@ class ClaimScope:
     """The processes that inherit this object. For each store, they compete for one claim, unless `is_exempt` returns True."""
 
     def __init__(self, is_exempt: Callable[[], bool] = lambda: False) -> None:
-        self.file: Final = _find_claim_file()
+        self.file: Final[_ClaimFile | None] = _find_claim_file()
         self.id: Final = os.urandom(16)
         self.is_exempt: Final = is_exempt
 
