@@ -35,6 +35,8 @@ _OFFSET_BYTES: Final = 7
 class _ClaimFile:
     """An unlinked file. It is never closed, because closing any descriptor of a file frees the process's locks on it."""
 
+    descriptor: int
+
     def __init__(self) -> None:
         if hasattr(os, "memfd_create"):  # which needs no writable folder
             self.descriptor = os.memfd_create("holdfast-claims")
