@@ -41,6 +41,8 @@ def prepare_completion(
         raise RuntimeError(
             "a `once` handler completes by returning its result; do not call complete()"
         )
+    for watch in list(hold.watches.values()):
+        watch.update()
     if hold.kept is not None:
         for block in list(hold.kept.blocks.values()):
             block.keep(hold)

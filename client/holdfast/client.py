@@ -15,6 +15,7 @@ import weakref
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 
+from holdfast import framework_hooks
 from holdfast.async_grant import new_grant
 from holdfast.connection.transport import Encoding
 from holdfast.election import Election
@@ -33,6 +34,7 @@ from holdfast.locking.decorator import (
     warn_if_in_doubt,
 )
 from holdfast.locking.flows import Call, run_flow
+from holdfast.locking.transaction_waits import EndlessWait
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -167,6 +169,7 @@ class AsyncClient(ClusterCalls):
         self._ports = ports or Ports()
         self._is_closed = False
         self._make_grant = make_grant
+        framework_hooks.start_watching()
         self._start_core(is_lazy=False)
         forks.register_for_fork_reset(self)
 
@@ -174,6 +177,7 @@ class AsyncClient(ClusterCalls):
         self._cores = ClientCores(self._settings, self._ports, self._make_grant, is_lazy=is_lazy)
         self._core = self._cores.first
         self._cores.holds.find_owner = weakref.ref(self)
+        self._cores.holds.prepare_use = framework_hooks.prepare_use
         # If the client is dropped without `aclose`, its sessions must not be renewed for ever.
         self._finalizer = weakref.finalize(self, self._cores.close_after_gc)
         self._finalizer.atexit = False
@@ -601,7 +605,12 @@ class AsyncClient(ClusterCalls):
 
     @begins_when_called
     def acquire_lock(
-        self, key: str, wait: Duration | None = 0.0, *, max_hold: Duration | None = None
+        self,
+        key: str,
+        wait: Duration | None = 0.0,
+        *,
+        max_hold: Duration | None = None,
+        transaction: Literal[False] | None = None,
     ) -> Coroutine[Any, Any, bool]:
         """Acquire a lock without a `with` block. The lock is renewed until `release_lock` is called.
 
@@ -612,6 +621,7 @@ class AsyncClient(ClusterCalls):
             key: The key to lock.
             wait: Seconds to wait in the queue. None waits without limit.
             max_hold: Seconds after which the lock is lost even if it could be renewed.
+            transaction: False frees the key at `release_lock` even if a transaction has written under it, and is still open.
 
         Returns:
             True if the lock was acquired. False if it was unavailable, or an earlier call of this client is unreleased.
@@ -619,13 +629,14 @@ class AsyncClient(ClusterCalls):
 
         Raises:
             UnknownOutcome: The lock may have been granted. The request is withdrawn in the background.
+            Deadlock: A wait without limit has not ended in 30 s, while the caller's transaction keeps another key.
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
         keys, holder = to_key_tuple(key), self._task_holder()
         holds = self._current_core().holds
         claim = by_key.begin_claim(holds, keys, find_origin(find_running_task()), find_call_site())
-        return self._acquire_lock(claim, wait, max_hold, holder)
+        return self._acquire_lock(claim, (wait, max_hold, transaction), holder)
 
     @begins_when_called
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
@@ -718,16 +729,27 @@ class AsyncClient(ClusterCalls):
             store.claim.release()
 
     async def _acquire_lock(
-        self, claim: Claim, wait: Duration | None, max_hold: Duration | None, holder: object
+        self,
+        claim: Claim,
+        arguments: tuple[Duration | None, Duration | None, object],
+        holder: object,
     ) -> bool:
-        options = manual_lock_options(wait, max_hold)
+        options = manual_lock_options(*arguments)
         core = self._current_core()
         core.loop.bind_and_get_task()
+        hold = None
         try:
-            await core.acquirer.acquire(claim.keys, options, holder, claim)
+            if (watch := core.holds.prepare_use(claim.keys, options)) is not None:
+                await watch.check_asynchronous_acquire()
+            hold = await core.acquirer.acquire(claim.keys, options, holder, claim)
+            if watch is not None:
+                await watch.begin_asynchronously(hold, claim, holder)
         except BaseException as error:
+            if hold is not None:
+                hold.give_back(claim)
+                hold.session.clean_up(hold)
             by_key.note_refusal(core.holds, claim)
-            if not isinstance(error, NotAcquired):
+            if not isinstance(error, NotAcquired) or isinstance(error, EndlessWait):
                 raise
             warn_if_in_doubt(error)
             return False

@@ -61,6 +61,7 @@ class LockEntry:
         "__weakref__",
         "_releases",
         "block_caller",
+        "calling_task",
         "cancelling_before",
         "claim",
         "driver",
@@ -88,6 +89,8 @@ class LockEntry:
         self.is_reserved: bool = False
         self.block_caller: object = None
         """The task or thread of a blocking `with`. Its hold forgets the caller if the block releases it early."""
+        self.calling_task: object = None
+        """Until an `acquire()` has run, perhaps in a temporary task: the task that has called it."""
         self.outer_read: ClientHold | None = None
         """Until a reader's `acquire()` has run, perhaps in a temporary task: a shared lock of its calling task."""
 
@@ -104,6 +107,10 @@ class LockEntry:
     def is_of(self, caller: object) -> bool:
         """Return whether the task or thread `caller` has acquired this use's lock."""
         return self.hold.caller is caller or self.block_caller is caller
+
+    def undo_cancellation(self) -> bool:
+        """Take back the cancellation of `cancel_task`, and return whether that was the task's only one. Call this once."""
+        return self.has_cancelled and self.task.uncancel() <= self.cancelling_before
 
     def cancel_task(self) -> None:
         """Cancel the body of an `async with` block, because its lock is lost."""
@@ -323,14 +330,14 @@ class Lock[G: Grant](SharableLock):
         task = asyncio.current_task()
         if task is not caller and entry.claim is not None:
             entry.claim.add_acquirers(find_origin(task))
-        caller = caller or task
+        caller = entry.calling_task = caller or task
         try:
             grant = await self.__aenter__(entry, override_wait(self._options, wait))
         except BaseException:
             self._note_refusal(origin)
             raise
         finally:
-            entry.outer_read = None
+            entry.outer_read = entry.calling_task = None
         if caller is not task and entry.hold.holder is task:
             self._client._current_core().holds.give_to_caller(entry.hold, caller)  # noqa: SLF001 - as above
         return grant
@@ -368,6 +375,8 @@ class Lock[G: Grant](SharableLock):
         if task is None:
             raise RuntimeError("a lock is entered in a task")
         entry.task = task
+        if (watch := core.holds.prepare_use(self._keys, options)) is not None:
+            await watch.check_asynchronous_acquire()
         if not core.requester.admission.places.has_room():
             await core.acquirer.wait_for_free_place(options.wait_seconds)
         entry.hold = await core.acquirer.acquire(
@@ -378,11 +387,16 @@ class Lock[G: Grant](SharableLock):
             entry.cancelling_before = task.cancelling()
             if self._has_refused and entry.is_block:
                 self._forget_refusal(find_origin(task))
+            if watch is not None:
+                await watch.begin_asynchronously(entry.hold, entry, entry.calling_task or task)
             return entry.hold.find_grant(entry)  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
-        except BaseException:  # from a signal handler
+        except BaseException as error:  # from a signal handler, or from reloading objects
             self._entries.pop(entry, None)
+            loss = entry.hold.find_loss()
             entry.hold.give_back(entry)
             entry.hold.session.clean_up(entry.hold)
+            if loss is not None and entry.undo_cancellation():
+                raise entry.hold.build_loss_error(loss) from error
             raise
 
     async def __aexit__(
@@ -398,7 +412,7 @@ class Lock[G: Grant](SharableLock):
             del self._entries[entry]
             hold = entry.hold
             loss = hold.find_loss()
-            is_ours_alone = entry.has_cancelled and entry.task.uncancel() <= entry.cancelling_before
+            is_ours_alone = entry.has_cancelled and entry.undo_cancellation()
             must_release = hold.leave(entry, exc) and hold.session.prepare_release(hold)
             if must_release and not await hold.session.send_release(hold):
                 loss = loss or hold.find_loss_at_release()

@@ -93,9 +93,11 @@ class LockOptions:
     * `on_at_risk`: Called with the grant and the seconds left when this lock is about to be lost.
     * `on_lost`: Called with the grant when this lock is lost.
     * `unclean_on_error`: Whether an exception in the block is an unclean end, for `on_unclean` and `require_clean`.
-    * `transaction`: Keeps the keys after the block until a database transaction commits or rolls back. That transaction may take
-      them again. Pass True for Django's `atomic()`. For SQLAlchemy, pass a session or a connection, a function that returns it,
-      or with `locked` the name of its argument. An acquire raises `Unsuitable` if the transaction's end cannot be observed.
+    * `transaction`: By default, a lock other than a permit lasts until each Django or SQLAlchemy transaction that has written under
+      it has ended, and that transaction may take its keys again. False ends the lock with its block. To keep the lock also for a
+      transaction that writes only later, name it: True for Django's `atomic()`; for SQLAlchemy a session or a connection, a
+      function that returns it, or with `locked` the name of its argument. An acquire raises `Unsuitable` if the end of a
+      transaction cannot be observed.
     """
 
     wait: float | None = 0.0
@@ -163,7 +165,7 @@ class LockOptions:
 
     @property
     def has_transaction(self) -> bool:
-        """Whether the lock lasts until the end of a database transaction."""
+        """Whether the lock names a database transaction, until whose end it lasts."""
         return self.transaction is not None and self.transaction is not False
 
     def session_ttl(self, client_ttl: float) -> float | None:
@@ -337,8 +339,14 @@ def refuse_acquire_arguments(arguments: tuple[object, ...], keywords: dict[str, 
     )
 
 
-def manual_lock_options(wait: Duration | None, max_hold: Duration | None) -> LockOptions:
+def manual_lock_options(
+    wait: Duration | None, max_hold: Duration | None, transaction: object
+) -> LockOptions:
     """Build validated lock options from the arguments of `acquire_lock`."""
+    if transaction is not None:
+        if transaction is not False:
+            raise TypeError("acquire_lock takes only transaction=False; to name one, use lock()")
+        return lock_options({"wait": wait, "max_hold": max_hold, "transaction": False})
     if wait == 0.0 and max_hold is None:
         return DEFAULTS
     return lock_options(

@@ -16,6 +16,7 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
 
+from holdfast import framework_hooks
 from holdfast.blocking.callbacks import ThreadedCallback, wrap_threaded_callback
 from holdfast.blocking.calling_task import (
     acts_for_task,
@@ -41,6 +42,7 @@ from holdfast.locking.decorator import (
     warn_if_in_doubt,
 )
 from holdfast.locking.flows import Call
+from holdfast.locking.transaction_waits import EndlessWait
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -143,6 +145,7 @@ class Client(BlockingClusterCalls, GuardedBlock["LoopThread"]):
         self._starting = threading.RLock()
         self._local = threading.local()
         forks.register_for_fork_reset(self)
+        framework_hooks.start_watching()
         if settings.store is None:  # now, because the first call may come from a signal handler
             importlib.import_module("holdfast.connection.stream.stream_transport")
 
@@ -373,7 +376,12 @@ class Client(BlockingClusterCalls, GuardedBlock["LoopThread"]):
     @acts_for_task
     @share_docstring(AsyncClient.acquire_lock)
     def acquire_lock(
-        self, key: str, wait: Duration | None = 0.0, *, max_hold: Duration | None = None
+        self,
+        key: str,
+        wait: Duration | None = 0.0,
+        *,
+        max_hold: Duration | None = None,
+        transaction: Literal[False] | None = None,
     ) -> bool:
         """Acquire a lock for the calling task or thread, without a `with` block. The lock is renewed until `release_lock`."""
         thread = self._ensure_loop_thread()
@@ -385,10 +393,11 @@ class Client(BlockingClusterCalls, GuardedBlock["LoopThread"]):
             # A thread of a pool is not blocked by the holds of its earlier calls.
             holder = ThreadHolderIdentity(is_private=True)
         try:
-            thread.driver.acquire(keys, manual_lock_options(wait, max_hold), holder, claim)
+            options = manual_lock_options(wait, max_hold, transaction)
+            thread.driver.acquire(keys, options, holder, claim)
         except BaseException as error:
             by_key.note_refusal(registry, claim)
-            if not isinstance(error, NotAcquired):
+            if not isinstance(error, NotAcquired) or isinstance(error, EndlessWait):
                 raise
             warn_if_in_doubt(error)
             return False

@@ -46,6 +46,7 @@ from holdfast.locking import snapshots
 from holdfast.locking.acquire_loop import Takeover, check_replacements
 from holdfast.locking.acquire_request import AcquireRequest
 from holdfast.locking.acquire_steps import AcquireCall
+from holdfast.locking.transaction_waits import must_limit_wait
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.background import find_running_task
@@ -115,6 +116,8 @@ class BlockingDriver:
     ) -> ClientHold:
         """Acquire `keys` for `user`, and return the held lock. Save the result at once: a signal may interrupt any later call."""
         self._thread.guard.check_acquire(keys, options)
+        if (watch := self._holds.prepare_use(keys, options)) is not None:
+            watch.check_acquire()
         started_at = self._now()
         job = find_pool_job() if thread.is_pooled else None
         holder = choose_holder(self._holds, keys, options, thread, job)
@@ -137,6 +140,8 @@ class BlockingDriver:
                 missed_grants += 1
                 check_replacements(missed_grants, self._now(), started_at + options.wait_seconds)
                 hold = self._acquire_on_loop(call, Takeover(started_at))
+            if watch is not None:
+                watch.begin(hold, user, find_calling_task() or thread.thread)
         except BaseException:
             if hold is not None:
                 self.give_back(hold, user)
@@ -146,7 +151,7 @@ class BlockingDriver:
     def _may_acquire_directly(self, call: AcquireCall) -> bool:
         """Return whether the call needs nothing that only the event loop does."""
         if call.options is not DEFAULTS:
-            if _needs_reuse_or_own_session(call.options):
+            if _needs_reuse_or_own_session(call.options) or must_limit_wait(self._holds, call):
                 return False
             is_shared = call.options.mode == "shared"
             if is_shared and self._holds.is_nested_reader(call.keys, call.options, call.holder):

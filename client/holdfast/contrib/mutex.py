@@ -59,7 +59,9 @@ class Mutex(GuardedBlock[LockEntry]):
                 raise TypeError(f"a Mutex has no option {name!r}: {remedy}")
         if not isinstance(key, str):
             raise TypeError(f"a Mutex takes one key as text, not {type(key).__name__}")
-        self._lock: BlockingLock[BlockingGrant] = client.lock(key, **options)
+        self._lock: BlockingLock[BlockingGrant] = client.lock(
+            key, **{**options, "transaction": False}
+        )
         if not isinstance(self._lock, BlockingLock):
             raise TypeError("a Mutex blocks its thread, so it needs a client from connect_sync")
         self._client = client

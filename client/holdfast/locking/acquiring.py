@@ -8,8 +8,9 @@
     is a reader, and already reads some of the keys              asks without queueing; see below
     otherwise                                                    requests them (`acquire_loop.py`), or is refused its own lock
 
-A database transaction *keeps* its locks with `transaction=`, and those of a `once` call that has returned inside it, until it ends.
-Such a lock is a *lender* of its keys to the later calls of that transaction, which would otherwise wait for their own commit.
+A database transaction *keeps* the locks under which it has written, those with `transaction=`, and those of a `once` call that has
+returned inside it, until it ends. Such a lock is a *lender* of its keys to the later calls of that transaction, which would
+otherwise wait for their own commit.
 
 A *nested reader* must never queue for a key that it already reads:
 
@@ -44,6 +45,7 @@ from holdfast.keys.key_twins import (
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.locking.claiming import wait_for_lost_locks
+from holdfast.locking.transaction_waits import acquire_beside_transactions
 from holdfast.options import BorrowingOptions, SkippableOptions
 from holdfast.protocol.bodies import ReadLocksBody
 from holdfast.results.parsing import parse_lock_info
@@ -115,17 +117,26 @@ class Acquirer:
         A blocking caller passes a `takeover`, and must enter the lock itself.
         """
         call = AcquireCall(keys, options, holder, user, stop_body, None, outer_read)
-        claim = claim_of(user)
+        if self._holds.has_served_transactions:
+            is_begun = takeover is not None and takeover.request is not None
+            acquire = partial(self._start_acquire, takeover=takeover)
+            return acquire_beside_transactions(self._holds, call, acquire, may_limit=not is_begun)
+        return self._start_acquire(call, takeover)
+
+    def _start_acquire(
+        self, call: AcquireCall, takeover: Takeover | None
+    ) -> Coroutine[Any, Any, ClientHold]:
+        options, claim = call.options, claim_of(call.user)
         if tracing.recorder is not None:
             work = partial(self._reuse_or_request, call, takeover)
             if claim is not None:
                 work = partial(self._acquire_with_claim, call, takeover, claim)
-            return tracing.recorder.trace_acquire(work, keys, _expects_refusals(call))
+            return tracing.recorder.trace_acquire(work, call.keys, _expects_refusals(call))
         if claim is not None:
             return self._acquire_with_claim(call, takeover, claim)
-        if options.reentrant or outer_read or self._holds.by_key:  # every lender is in that index
+        if options.reentrant or call.outer_read or self._holds.by_key:  # that has every lender
             return self._reuse_or_request(call, takeover)
-        if options.mode == "shared" and self._holds.is_holding(holder):  # perhaps a nested reader
+        if options.mode == "shared" and self._holds.is_holding(call.holder):  # a nested reader?
             return self._reuse_or_request(call, takeover)
         return AcquireLoop(self.steps, call, takeover).run()
 

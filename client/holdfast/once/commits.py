@@ -24,6 +24,7 @@ from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch
 from holdfast.locking import snapshots
 from holdfast.locking.flows import Acquire, Complete, Mark, Release
+from holdfast.locking.transaction_waits import KEEPING_WAIT_SECONDS
 from holdfast.runtime.logs import log
 from holdfast.runtime.positions import next_position
 from holdfast.sessions.hold import TransactionUse
@@ -34,15 +35,13 @@ if TYPE_CHECKING:
     from holdfast.locking.flows import Call, Flow
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
-    from holdfast.transactions.frameworks import CommitClient, Transaction, TransactionOption
+    from holdfast.transactions.frameworks import Transaction, TransactionOption
     from holdfast.transactions.sqlalchemy.selection import Selection
+    from holdfast.transactions.statements import CommitClient
 
 
 LATE_STORE_WAIT_SECONDS: Final = 5.0
 """The wait to reacquire a key whose hold was lost before the commit. A competing call with `recover` stores a result too."""
-
-KEEPING_WAIT_SECONDS: Final = 30.0
-"""The limit of `wait=None` in a transaction that keeps another key. Not every store detects a deadlock of two transactions."""
 
 
 class NotCommitted(Exception):

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from holdfast.once.serialization.results import ResultCodec
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
-    from holdfast.transactions.frameworks import CommitClient
     from holdfast.transactions.sqlalchemy.selection import Selection
+    from holdfast.transactions.statements import CommitClient
 
 type ResultSource = Literal["executed", "recovered", "already_done", "not_done"]
 """The source of a call's result: the body, `recover` or the store. `settle` may also find none."""

@@ -68,7 +68,9 @@ class TransactionUse:
     owners: set[int] = field(default_factory=set)
     """The ids of the transaction's connections and its session, by which later calls recognize it."""
     is_for_lock: bool = False
-    """Whether a lock's `transaction=` has made this use, rather than a `once` call."""
+    """Whether a lock has made this use, rather than a `once` call."""
+    is_certain: bool = True
+    """False while the transaction has only run statements that may have written."""
     was_seen_ended: bool = False
     warn_at: float | None = None
     """The time at which to warn that the transaction is still open. The first lease renewal sets this time."""
@@ -82,6 +84,36 @@ class TransactionBlock(Protocol):
 
     def keep(self, hold: ClientHold) -> None:
         """Make the block's open transactions users of `hold` and of its lenders."""
+
+
+class UseWatch(Protocol):
+    """The watch of the writes under one use of a lock, before it has begun (`transactions/watched_locks.py`)."""
+
+    def check_acquire(self) -> None:
+        """Refuse a blocking caller whose transaction cannot be observed."""
+
+    async def check_asynchronous_acquire(self) -> None:
+        """Refuse an asynchronous caller whose transaction cannot be observed."""
+
+    def begin(self, hold: ClientHold, user: object, caller: object) -> None:
+        """Start watching for a blocking caller."""
+
+    async def begin_asynchronously(self, hold: ClientHold, user: object, caller: object) -> None:
+        """Start watching for an asynchronous caller."""
+
+
+class OpenWatch(Protocol):
+    """A `UseWatch` that has begun."""
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The keys for which the use has asked."""
+
+    def update(self) -> None:
+        """Leave the hold to exactly those transactions that have written under it so far, and are still open."""
+
+    def end(self, *, has_worked: bool = True) -> None:
+        """End the watch, because its user is about to leave the hold."""
 
 
 @dataclass(eq=False, slots=True)
@@ -236,6 +268,7 @@ class ClientHold(Handover):
         "time_limit",
         "token",
         "users",
+        "watches",
     )
 
     response: GrantResponse
@@ -270,6 +303,8 @@ class ClientHold(Handover):
         """The `Grant` that wraps this hold, for the caller and its callbacks."""
         self.users: Final[dict[object, Callable[[], object] | None]] = {}
         """The users of the hold, outermost first, each with the function that stops its body if the lock is lost."""
+        self.watches: Final[dict[object, OpenWatch]] = {}
+        """The watch of each user whose writes make a transaction keep the hold."""
         self.kept: KeptState | None = None
         self.lenders: tuple[ClientHold, ...] = ()
         """The holds, kept by a transaction, from which this hold has borrowed keys."""
@@ -406,6 +441,8 @@ class ClientHold(Handover):
         `error` marks the work as failed only in the outermost block, because an outer block may catch an inner block's error.
         """
         users = self.users
+        if self.watches and (watch := self.watches.pop(user, None)) is not None:
+            watch.end()
         is_kept = self.kept is not None and self._pass_to_transactions(self.kept, user)
         if error is not None and self._is_outermost(user):
             self.error_type = type(error)
@@ -460,6 +497,8 @@ class ClientHold(Handover):
     def give_back(self, user: object = None) -> None:
         """Undo `enter` for a `user` that ran no code, and give the lock up if no user is left. Call `Session.clean_up` next."""
         self._mark_unused(user)
+        if (watch := self.watches.pop(user, None)) is not None:
+            watch.end(has_worked=False)
         self.users.pop(user, None)
         if (claim := getattr(user, "claim", None)) is not None:
             claim.end()
@@ -532,6 +571,10 @@ class ClientHold(Handover):
         now, limit = self._clock.now(), self.time_limit
         left = self.lease.remaining(now)
         return left if limit is None else max(0.0, min(left, limit.ends_at() - now))
+
+    def has_lease_run_out(self) -> bool:
+        """Return whether the store may have ended the hold's session by now, whatever the client has done with it."""
+        return self._clock.now() >= self.lease.deadline
 
     def measure_seconds_since_request(self) -> float:
         """Return the seconds since the lock was requested, which are an upper bound on the grant's age."""

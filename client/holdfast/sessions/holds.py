@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from holdfast.options import LockOptions
+    from holdfast.sessions.hold import UseWatch
 
 
 LOGGED_LOCKS_MAX: Final = 3
@@ -55,6 +56,12 @@ class HoldRegistry:
         """The number that identifies this client in acquire records."""
         self.find_owner: Callable[[], object] = lambda: None
         """A weak reference to the application's client. Each registered hold has a strong one."""
+        self.prepare_use: Callable[[tuple[str, ...], LockOptions], UseWatch | None] = lambda *_: (
+            None
+        )
+        """The function that returns the watch for a lock's writes. The client sets it, because it knows the frameworks."""
+        self.has_served_transactions: bool = False
+        """Whether a transaction has ever kept a lock of this client."""
         self._holds: dict[ClientHold, bool] = {}
         self._first_blocks: dict[object, ClientHold] = {}
         self.by_key: dict[str, dict[int, ClientHold]] = {}
@@ -113,6 +120,7 @@ class HoldRegistry:
 
     def index_by_key(self, hold: ClientHold) -> None:
         """Add `hold` to the index by key, so that a lock that stays held after its block exits can still be found."""
+        self.has_served_transactions = True
         self._add_to_indexes(hold)
         if self._first_blocks.get(hold.holder) is hold:
             self._first_blocks.pop(hold.holder, None)
@@ -232,6 +240,10 @@ class HoldRegistry:
         holds = [hold for key in keys for hold in list(self.by_key.get(key, {}).values())]
         return [hold for hold in dict.fromkeys(holds) if hold.kept is not None]
 
+    def find_kept_hold_of(self, holder: object) -> ClientHold | None:
+        """Return a lock of `holder` that only a transaction keeps, or None."""
+        return _find_first(self._by_holder.get(holder), lambda it: it.is_only_kept)
+
     def find_lenders(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> dict[str, ClientHold]:
@@ -251,7 +263,7 @@ class HoldRegistry:
             for hold in list(self.by_key.get(key, {}).values())
             if hold.kept is not None
             and _covers(hold, key, options)
-            and _may_borrow(hold, options, holder)
+            and _may_borrow(hold, key, options, holder)
         }
 
     def list_holds_of_holder(
@@ -332,7 +344,7 @@ def _covers(hold: ClientHold, key: str, options: LockOptions) -> bool:
     return is_same_mode or granted.mode == "exclusive"
 
 
-def _may_borrow(hold: ClientHold, options: LockOptions, holder: object) -> bool:
+def _may_borrow(hold: ClientHold, key: str, options: LockOptions, holder: object) -> bool:
     """Return whether a call belongs to the transaction of `hold`. A call that names no transaction is judged by its holder."""
     if isinstance(options, BorrowingOptions):
         return hold in options.kept_holds
@@ -343,7 +355,16 @@ def _may_borrow(hold: ClientHold, options: LockOptions, holder: object) -> bool:
             return True
         if options.owners and not hold.is_attempt:
             return False
-    return hold.is_only_kept and hold.holder is holder and is_in_context(hold)
+    return hold.holder is holder and _is_only_kept(hold, key) and is_in_context(hold)
+
+
+def _is_only_kept(hold: ClientHold, key: str) -> bool:
+    """Return whether only a transaction uses `key`. A block may run that has borrowed another key of the same hold."""
+    if hold.is_only_kept:
+        return True
+    watches = [hold.watches.get(each) for each in hold.list_running_users()]
+    is_unused = bool(watches) and all([each and key not in each.keys for each in watches])  # noqa: C419 - a generator can swallow Ctrl-C
+    return is_unused and bool(hold.list_transaction_uses())
 
 
 def _find_first(

@@ -364,7 +364,7 @@ def _check_kept_holds(holds: list[ClientHold], now: float) -> None:
                 use.warn_at = math.inf
                 hold.session.warn(
                     "%r is not finished and stays held, because the transaction of its call has been open for over %g s; "
-                    "commit the transaction, or roll it back",
+                    "commit the transaction, or roll it back. If the key need not wait for that, pass transaction=False",
                     hold.response.keys[0],
                     LONG_TRANSACTION_SECONDS,
                 )

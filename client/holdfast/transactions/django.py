@@ -172,6 +172,7 @@ class DjangoTransaction:
     """The open transaction of one database alias in the calling thread."""
 
     has_only_read = False
+    is_async = False
 
     def __init__(self, connection: Any) -> None:
         self.owner = connection

@@ -35,16 +35,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from holdfast.runtime.functions import function_name, signature_of
 from holdfast.runtime.logs import log
 from holdfast.stores.sqlite_paths import read_sqlite_path
+from holdfast.transactions.statements import CommitClient, KeepingTransaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from holdfast.locking.flows import Call, Flow
+    from holdfast.locking.flows import Call
     from holdfast.locking.snapshots import DatabaseTransaction
     from holdfast.settings import Settings
     from holdfast.transactions.sqlalchemy.selection import Selection
-    from holdfast.transactions.statements import LockObserver, ResultObserver
+    from holdfast.transactions.statements import ResultObserver
 
 
 _TRANSACTION_CLASSES: Final = (
@@ -55,25 +56,6 @@ _TRANSACTION_CLASSES: Final = (
 )
 _ASYNC_IN_DJANGO: Final = "it is an `async def` inside Django's atomic(); use a blocking function and holdfast.connect_sync"
 _PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, tuple))
-
-
-class KeepingTransaction(Protocol):
-    """An open database transaction of the application, which can keep a lock until it ends."""
-
-    @property
-    def owners(self) -> tuple[object, ...]:
-        """The Django connection, or the SQLAlchemy session and connections. Later calls use them to recognize this transaction."""
-
-    @property
-    def obstacle(self) -> str | None:
-        """The reason why the transaction's commit cannot be observed, with a remedy, or None if it can."""
-
-    @property
-    def sqlite_file(self) -> str | None:
-        """The file name of the transaction's database if that is SQLite, or else None."""
-
-    def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
-        """Tell `observer` when the whole transaction ends, whatever its savepoints do. Return a thread-safe poll for that end."""
 
 
 class Transaction(KeepingTransaction, Protocol):
@@ -143,14 +125,6 @@ def _import_frameworks(has_django: bool, has_orm: bool) -> Frameworks:
     if has_orm:
         from holdfast.transactions.sqlalchemy import sessions as sqlalchemy
     return Frameworks(django, sqlalchemy)
-
-
-class CommitClient(Protocol):
-    """The members of a Holdfast client that are needed to store a `once` result after a commit."""
-
-    _settings: Settings
-
-    def _run_after_commit(self, flow: Flow, failure_log: AbstractContextManager[None]) -> Any: ...
 
 
 class TransactionOption:

@@ -6,44 +6,37 @@ A lock that ends with its block does not protect rows that commit later:
     time 1  request 2 locks, still counts two, and deletes the other
     time 2  both transactions commit
 
-Invariants:
-* Each transaction that is open when the block begins or ends is a user of the hold, and of the holds whose keys it has borrowed.
-  So the keys are released at the end of the block or of the last such transaction, whichever is later.
-* Only the end of the whole transaction counts. After a savepoint's rollback, it may still act on what it has read under the lock.
-* After the block, a hold refers to its transaction only weakly, so an abandoned transaction frees the keys when it is collected.
-* A transaction that ends without a commit fails the hold. The exception is one that has only read after a commit in the block, and
-  is then closed: by default, reading any attribute after a commit begins such a transaction.
+A plain lock is kept only by a transaction that writes under it (`uses.py`). With `transaction=`, each transaction that is open when
+the block begins or ends is a user of the hold, and of the holds whose keys it has borrowed, whether or not it has written.
 """
 
 from __future__ import annotations
 
-import contextlib
-import functools
 import importlib
 import sys
 import threading
-import weakref
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
-from holdfast.errors import LossCode, Unsuitable
+from holdfast.errors import Unsuitable
 from holdfast.keys.key_validation import describe_keys
 from holdfast.locking.flows import Release
 from holdfast.options import BorrowingOptions, SkippableOptions, option_values
 from holdfast.runtime.contexts import find_pool_job
 from holdfast.runtime.logs import log
 from holdfast.sessions.context_holds import is_in_context
-from holdfast.sessions.hold import TransactionUse
-from holdfast.transactions.frameworks import CommitClient, is_store_file, load_frameworks
+from holdfast.transactions.frameworks import is_store_file, load_frameworks
+from holdfast.transactions.kept_locks import keep_lock
+from holdfast.transactions.statements import CommitClient
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Sequence
 
     from holdfast.locking.flows import Flow
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.holds import HoldRegistry
-    from holdfast.transactions.frameworks import KeepingTransaction
     from holdfast.transactions.sqlalchemy.selection import Selection
+    from holdfast.transactions.statements import KeepingTransaction
 
 SAME_FILE_MESSAGE: Final = (
     "%r is locked for a transaction on the SQLite file of its own lock store, which has one writer at a time, so requests and "
@@ -69,7 +62,8 @@ async def refuse_django_transaction() -> None:
     django = load_frameworks().django
     if django and (django.list_open() or await django.is_awaited_in_transaction()):
         refuse_unobservable(
-            "the lock is asynchronous inside Django's atomic(); use a blocking function and holdfast.connect_sync"
+            "the lock is asynchronous inside Django's atomic(); use a blocking function and holdfast.connect_sync, or pass "
+            "transaction=False if nothing is written under the lock"
         )
 
 
@@ -186,14 +180,10 @@ class KeepingBlock:
                     self._keep_for(each, transaction)
 
     def _keep_for(self, hold: ClientHold, transaction: KeepingTransaction) -> None:
-        for use in hold.list_transaction_uses():
-            is_same = use.owners.issuperset(map(id, transaction.owners))
-            if is_same and use.is_for_lock and not use.has_ended():
-                return
         if self._is_on_store_file(transaction):
             hold.session.warn_once(SAME_FILE_MESSAGE, hold.response.keys[0])
         follows_commit = self._count_commits() > self._earlier_commits
-        _KeptLock(self._client, hold, transaction, follows_commit=follows_commit).start_observing()
+        keep_lock(self._client, hold, transaction, follows_commit=follows_commit)
 
 
 def release_lenders(hold: ClientHold, user: object) -> Flow:
@@ -215,83 +205,3 @@ def release_lenders(hold: ClientHold, user: object) -> Flow:
     finally:
         for lender in lenders:
             lender.session.leave_in_background(lender, hold)
-
-
-class _KeptLock:
-    """The observer of one transaction that keeps one hold. Only the framework's connection or session keeps it alive."""
-
-    def __init__(
-        self,
-        client: CommitClient,
-        hold: ClientHold,
-        transaction: KeepingTransaction,
-        *,
-        follows_commit: bool,
-    ) -> None:
-        self._client = client
-        self._follows_commit = follows_commit
-        # The whole block may run in an `except` clause.
-        self._earlier_error_id = id(sys.exception())
-        self._hold = hold
-        self._transaction = transaction
-        self._owners = transaction.owners  # kept alive, so that their ids stay unique
-        self.has_ended: Callable[[], bool] = lambda: False
-        poll = functools.partial(_has_ended, weakref.ref(self))
-        self._use = TransactionUse(poll, set(map(id, self._owners)), is_for_lock=True)
-        self._finalizer = weakref.finalize(self, _abandon, hold, self._use)
-        self._finalizer.atexit = False
-
-    def start_observing(self) -> None:
-        self._hold.users[self._use] = None
-        self.has_ended = self._transaction.observe_end(self)
-
-    def discard(self, _cause: str | None = None, /) -> None:
-        _note_rollback(self._hold, self._use)
-
-    def is_work_committed(self) -> bool:
-        error = sys.exception()
-        return self._follows_commit and (error is None or id(error) == self._earlier_error_id)
-
-    def expect_end(self, is_unreported: Callable[[], bool]) -> None:
-        self._hold.session.leave_when(is_unreported, self._hold, self._use)
-
-    def end(self) -> Any:
-        """Release the hold unless it has other users. With an asynchronous client, return the coroutine that does so."""
-        hold = self._hold
-        if self._use not in hold.users:
-            return None
-        if hold.remaining() > 0.0 or hold.find_loss_code() is LossCode.CLOSED:
-            return self._client._run_after_commit(self._release(), self._log_failure())  # noqa: SLF001 - see `CommitClient`
-        if hold.leave(self._use):
-            hold.session.end_overdue_in_background(hold)
-        return None
-
-    def _release(self) -> Flow:
-        yield Release(self._hold, self._use)
-
-    @contextlib.contextmanager
-    def _log_failure(self) -> Iterator[None]:
-        try:
-            yield
-        except Exception as error:  # noqa: BLE001 - the caller's transaction has ended, and must not fail
-            message = "the transaction has ended, but %s may stay held until its lease ends: %r"
-            log.warning(message, describe_keys(self._hold.response.keys), error)
-        finally:
-            self._hold.session.leave_in_background(self._hold, self._use)
-            self._finalizer.detach()
-
-
-def _has_ended(reference: weakref.ref[_KeptLock]) -> bool:
-    kept = reference()
-    return kept is None or kept.has_ended()
-
-
-def _note_rollback(hold: ClientHold, use: TransactionUse) -> None:
-    """Mark `hold` as failed, unless a block still runs under it, which may repeat the transaction."""
-    if use in hold.users and hold.is_only_kept and hold.outcome is None:
-        hold.mark_failed()
-
-
-def _abandon(hold: ClientHold, use: TransactionUse) -> None:
-    _note_rollback(hold, use)
-    hold.session.leave_in_background(hold, use)

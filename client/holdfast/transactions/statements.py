@@ -24,6 +24,11 @@ from holdfast.runtime.positions import next_position
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
+
+    from holdfast.errors import LockLost
+    from holdfast.locking.flows import Flow
+    from holdfast.settings import Settings
 
 
 FAILED_STATEMENT_MESSAGE: Final = (
@@ -138,10 +143,44 @@ class ResultObserver(TransactionObserver, Protocol):
 
 
 class LockObserver(TransactionObserver, Protocol):
-    """The observer of a lock with `transaction=`, which ends whether or not the commit succeeds."""
+    """The observer of a lock, which ends whether or not the commit succeeds."""
+
+    def find_loss_error(self) -> LockLost | None:
+        """Return the error that must keep the transaction from committing, or None if the lock is not known to be lost."""
 
     def is_work_committed(self) -> bool:
         """Return whether the lock's block has committed an earlier transaction, and no exception has struck since."""
+
+
+class KeepingTransaction(Protocol):
+    """An open database transaction of the application, which can keep a lock until it ends."""
+
+    @property
+    def owners(self) -> tuple[object, ...]:
+        """The Django connection, or the SQLAlchemy session and connections. Later calls use them to recognize this transaction."""
+
+    @property
+    def is_async(self) -> bool:
+        """Whether the transaction ends in a coroutine, which can await a release."""
+
+    @property
+    def obstacle(self) -> str | None:
+        """The reason why the transaction's commit cannot be observed, with a remedy, or None if it can."""
+
+    @property
+    def sqlite_file(self) -> str | None:
+        """The file name of the transaction's database if that is SQLite, or else None."""
+
+    def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
+        """Tell `observer` when the whole transaction ends, whatever its savepoints do. Return a thread-safe poll for that end."""
+
+
+class CommitClient(Protocol):
+    """The members of a Holdfast client that are needed to store a `once` result after a commit."""
+
+    _settings: Settings
+
+    def _run_after_commit(self, flow: Flow, failure_log: AbstractContextManager[None]) -> Any: ...
 
 
 class WaitingObserver:

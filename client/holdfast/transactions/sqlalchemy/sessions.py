@@ -170,6 +170,7 @@ class ConnectionCommit:
         sessions = [it for it in list_own_sessions() if connection in list_open_connections(it)]
         self.owners: Final = (connection, *sessions)
         self.sqlite_file: Final = _find_file(connection)
+        self.is_async: Final[bool] = connection.dialect.is_async
 
     def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction has ended. Return a poll for the end, because no event follows a commit."""
@@ -208,6 +209,12 @@ class SessionCommit:
     def owners(self) -> tuple[object, ...]:
         """The objects that identify this transaction: the session, and its open connections, which other sessions may share."""
         return self._session, *list_open_connections(self._session), *list_routed(self._session)
+
+    @property
+    def is_async(self) -> bool:
+        """Whether an `AsyncSession` wraps the session."""
+        asyncio = sys.modules.get("sqlalchemy.ext.asyncio")
+        return asyncio is not None and asyncio.async_session(self._session) is not None
 
     @property
     def has_only_read(self) -> bool:

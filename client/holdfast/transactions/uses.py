@@ -1,0 +1,258 @@
+"""The uses of locks under which the current code runs, and the transactions that have written under them.
+
+**A lock lasts until what was written under it is committed.** A transaction becomes a user of the hold *at its first write*, on the
+thread that makes it. So the use itself ends as that of any lock, on any thread, and the last user releases the hold:
+
+    time 0  a block gets k, and its use is listed in the caller's context
+    time 1  the block saves a row; the statement's watcher finds the use, and the open transaction now keeps k too
+    time 2  the block ends, and leaves the hold to the transaction
+    time 3  the transaction commits or rolls back, and k is released
+
+A change that is not flushed is no statement, so a watcher may also add a check that runs at time 2.
+
+A lost lock still covers its block, so that nothing which the block writes can commit. But the caller of `acquire_lock` or
+`acquire()` may have passed its lock on, or be letting it run out. So a lost one covers only the transactions that met it in time.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from holdfast.options import DEFAULTS
+from holdfast.runtime.background import find_running_task
+from holdfast.runtime.positions import next_position
+from holdfast.sessions.reentries import is_block
+from holdfast.transactions.kept_locks import keep_lock
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Sequence
+
+    from holdfast.options import LockOptions
+    from holdfast.sessions.hold import ClientHold, TransactionUse
+    from holdfast.transactions.statements import KeepingTransaction
+
+ENDED_USES_MAX: Final = 128
+"""The number of uses by which a short list may grow before the ended ones are dropped."""
+
+
+class _Kept(NamedTuple):
+    """A transaction's share in a hold, which a use has brought about."""
+
+    hold: ClientHold
+    share: TransactionUse
+    confirm: Callable[[], bool] | None
+    thread: int
+
+
+class WatchedUse:
+    """One use of a lock, from its grant until its block ends or it is released."""
+
+    hold: ClientHold
+    caller: object
+    """The task or thread that has asked for the lock."""
+    is_async: bool
+    """Whether the lock's client is asynchronous."""
+    granted_at: int
+    """The position of the grant among the statements of this process."""
+
+    def __init__(self, keys: tuple[str, ...], options: LockOptions) -> None:
+        self.keys: Final = keys
+        self.options: LockOptions = options
+        self._has_ended = True
+        self._is_block = True
+        self._client: Any = None
+        self._checks: list[Callable[[], object]] = []
+        self._kept: list[_Kept] = []
+
+    def open(self, hold: ClientHold, user: object, caller: object, *, is_async: bool) -> None:
+        """Begin the use of `user`, which has just entered `hold`, and list it for the code that runs under it."""
+        self.hold, self.caller, self.is_async = hold, caller, is_async
+        self.granted_at = next_position()
+        self._is_block, self._client = is_block(user), hold.client
+        self._has_ended = False
+        hold.watches[user] = self
+        _newest.set(_link(self, _newest.get()))
+        if caller is not _find_caller():  # a temporary task or a pool's thread has acquired
+            _newest_by_task[caller] = _link(self, _newest_by_task.get(caller))
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the use has been neither released nor completed. Its lock may be lost."""
+        return not self._has_ended and self.hold.state != "released"
+
+    @property
+    def covers_new_transactions(self) -> bool:
+        """Whether a transaction that meets this use only now runs under it."""
+        return self.is_open and (self._is_block or self.hold.find_loss() is None)
+
+    def is_acquirer_here(self) -> bool:
+        """Return whether the current task or thread is the one that has asked for the lock."""
+        return self.is_open and self.caller is _find_caller()
+
+    def call_at_end(self, check: Callable[[], object]) -> None:
+        """Call `check` just before the use leaves its hold, on the thread that ends it, and also before a `complete`."""
+        self._checks.append(check)
+
+    def keep_for(
+        self, transaction: KeepingTransaction, confirm: Callable[[], bool] | None = None
+    ) -> None:
+        """Let `transaction` keep the lock until it ends.
+
+        With `confirm`, it has only run a statement that may have written. At the end of the use, and only on the present thread,
+        `confirm` is then asked whether it did. A signal handler may end a use, so `confirm` must not query a busy connection.
+        """
+        if not self.is_open:
+            return
+        self._forget_ended_transactions()
+        for hold in self.hold.list_with_lenders():
+            if hold.state != "released":
+                share = keep_lock(self._client, hold, transaction, is_certain=confirm is None)
+                self._kept.append(_Kept(hold, share, confirm, threading.get_ident()))
+
+    def _forget_ended_transactions(self) -> None:
+        self._kept = [each for each in self._kept if each.share in each.hold.users]
+
+    def update(self) -> None:
+        """Leave the hold to exactly those transactions that have written under it so far, and are still open."""
+        for check in self._checks:
+            check()
+        for kept in self._kept:
+            if kept.share in kept.hold.users and self._is_needless(kept):
+                kept.hold.session.leave_in_background(kept.hold, kept.share)
+
+    def _is_needless(self, kept: _Kept) -> bool:
+        if kept.share.has_ended():  # a connection reports its commit only later
+            return True
+        is_last_use = all(each is self for each in list(kept.hold.watches.values()))
+        may_ask = is_last_use and kept.thread == threading.get_ident()
+        return may_ask and not (kept.share.is_certain or kept.confirm is None or kept.confirm())
+
+    def end(self, *, has_worked: bool = True) -> None:
+        """End the use, because its user is about to leave the hold."""
+        try:
+            if has_worked and self.is_open:
+                self.update()
+                if self._kept and len(self.hold.list_running_users()) == 1:
+                    self.hold.leave_kept_lenders()
+        finally:
+            self._has_ended = True
+            # The context still lists this use, and must keep no session, task or client alive through it.
+            self._checks, self._kept, self.options = [], [], DEFAULTS
+            self._client = self.caller = None
+
+
+def _find_caller() -> object:
+    return find_running_task() or threading.current_thread()
+
+
+class _Link(NamedTuple):
+    """One use in a list, newest first. A copy of a context shares the older links, and adds its own."""
+
+    use: WatchedUse
+    previous: _Link | None
+    room: int
+    """The number of further links after which the list is built anew."""
+
+
+_newest: Final[ContextVar[_Link | None]] = ContextVar("holdfast watched uses", default=None)
+_newest_by_task: Final[weakref.WeakKeyDictionary[object | asyncio.Task[Any], _Link]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The uses that were acquired for a task outside its context, as under `gather` or `to_thread`."""
+
+
+def _link(use: WatchedUse, newest: _Link | None) -> _Link:
+    newest = _skip_ended(newest)
+    if newest is None:
+        return _Link(use, None, ENDED_USES_MAX)
+    if newest.room > 0:
+        return _Link(use, newest, newest.room - 1)
+    kept = [each for each in _list_from(newest) if each.covers_new_transactions]
+    newest = None
+    for each in reversed(kept):
+        newest = _Link(each, newest, 0)
+    return _Link(use, newest, ENDED_USES_MAX + len(kept))
+
+
+def _skip_ended(link: _Link | None) -> _Link | None:
+    while link is not None and not link.use.is_open:
+        link = link.previous
+    return link
+
+
+def _list_from(link: _Link | None) -> list[WatchedUse]:
+    uses = []
+    while link is not None:
+        uses.append(link.use)
+        link = link.previous
+    return uses
+
+
+def _list_heads() -> list[_Link]:
+    """Return the newest open link of each list of the current code."""
+    heads = [_skip_ended(_newest.get())]
+    if _newest_by_task and (task := find_running_task()) is not None:
+        heads.append(_skip_ended(_newest_by_task.get(task)))
+    return [each for each in heads if each is not None]
+
+
+def has_open_uses() -> bool:
+    """Return whether the current code runs under a lock. Every statement of the process asks this."""
+    if (newest := _newest.get()) is not None:
+        if _skip_ended(newest) is not None:
+            return True
+        _newest.set(None)
+    return bool(_newest_by_task) and bool(_list_heads())
+
+
+def list_open_uses() -> list[WatchedUse]:
+    """Return the uses under which the current code runs, newest first."""
+    uses = [use for head in _list_heads() for use in _list_from(head)]
+    return [each for each in uses if each.covers_new_transactions]
+
+
+class UsesOfTransaction:
+    """The uses that one open transaction has met. A watcher makes one for each transaction that runs a statement under a lock."""
+
+    def __init__(self) -> None:
+        self._met: weakref.WeakSet[WatchedUse] = weakref.WeakSet()
+        self._unkept: list[WatchedUse] = []
+        self._uncertain: list[WatchedUse] = []
+        self._prune_at = ENDED_USES_MAX
+
+    def note_statement(self) -> Sequence[WatchedUse]:
+        """Record that the transaction is in use by the current code. Return the uses that it meets for the first time."""
+        new = []
+        for head in _list_heads():
+            link: _Link | None = head
+            while link is not None and link.use not in self._met:  # the older ones were met too
+                self._met.add(link.use)
+                if link.use.covers_new_transactions:
+                    new.append(link.use)
+                link = link.previous
+        self._unkept += new
+        if len(self._unkept) + len(self._uncertain) > self._prune_at:
+            self._unkept = [each for each in self._unkept if each.is_open]
+            self._uncertain = [each for each in self._uncertain if each.is_open]
+            self._prune_at = ENDED_USES_MAX + 2 * (len(self._unkept) + len(self._uncertain))
+        return new
+
+    def note_write(
+        self,
+        find_transaction: Callable[[], KeepingTransaction | None],
+        confirm: Callable[[], bool] | None = None,
+    ) -> None:
+        """Let the transaction keep the uses that it has met. `WatchedUse.keep_for` describes `confirm`."""
+        uses, self._unkept = self._unkept, []
+        if confirm is None:
+            uses, self._uncertain = uses + self._uncertain, []
+        else:
+            self._uncertain += uses
+        uses = [each for each in uses if each.is_open]
+        if uses and (transaction := find_transaction()) is not None:
+            for use in uses:
+                use.keep_for(transaction, confirm)

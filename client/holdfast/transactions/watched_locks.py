@@ -1,0 +1,90 @@
+"""The steps of a plain lock in a program with Django or SQLAlchemy: the refusals before its acquire, and the watches after it."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from typing import TYPE_CHECKING, Protocol
+
+from holdfast.transactions.keeping import refuse_django_transaction
+from holdfast.transactions.uses import WatchedUse
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.sessions.hold import ClientHold
+
+
+class _Watcher(Protocol):
+    """The module `sqlalchemy/uses.py`, or `django_uses.py`."""
+
+    def watch_use(self, use: WatchedUse) -> None: ...
+
+
+class _DjangoWatcher(_Watcher, Protocol):
+    def check_acquire(self) -> None: ...
+
+
+class WatchedLock(WatchedUse):
+    """The use of a lock that the transactions which write under it will keep."""
+
+    def check_acquire(self) -> None:
+        """Raise `Unsuitable` if a blocking caller is in a transaction whose end cannot be observed."""
+        if "django.db" in sys.modules:
+            _import_django().check_acquire()
+
+    async def check_asynchronous_acquire(self) -> None:
+        """Raise `Unsuitable` if an asynchronous caller is in a transaction of Django, which belongs to another thread."""
+        if "django.db" in sys.modules:
+            await refuse_django_transaction()
+
+    def begin(self, hold: ClientHold, user: object, caller: object) -> None:
+        """Start watching for a blocking caller, and reload its objects."""
+        self.open(hold, user, caller, is_async=False)
+        if "django.db" in sys.modules:
+            _import_django().watch_use(self)
+        self._watch_sqlalchemy()
+
+    async def begin_asynchronously(self, hold: ClientHold, user: object, caller: object) -> None:
+        """Start watching for an asynchronous caller, and reload its objects."""
+        self.open(hold, user, caller, is_async=True)
+        if inspect.isawaitable(reloading := self._watch_sqlalchemy()):
+            await reloading
+
+    def _watch_sqlalchemy(self) -> object:
+        if (watcher := load_sqlalchemy()) is None:
+            return None
+        watcher.watch_use(self)
+        return _import_reloading()(self) if "sqlalchemy.orm" in sys.modules else None
+
+
+def load_sqlalchemy() -> _Watcher | None:
+    """Start listening to SQLAlchemy 2 if the program has imported it, and return its watcher."""
+    version = getattr(sys.modules.get("sqlalchemy"), "__version__", "")
+    if not version.startswith("2."):
+        return None
+    start_watching, watcher = _import_sqlalchemy()
+    start_watching()  # the ORM may have been imported since the last call
+    return watcher
+
+
+@functools.cache
+def _import_django() -> _DjangoWatcher:
+    from holdfast.transactions import django_uses
+
+    return django_uses
+
+
+@functools.cache
+def _import_sqlalchemy() -> tuple[Callable[[], None], _Watcher]:
+    from holdfast.transactions.sqlalchemy import uses
+
+    return uses.start_watching, uses
+
+
+@functools.cache
+def _import_reloading() -> Callable[[WatchedUse], object]:
+    from holdfast.transactions.sqlalchemy.reloading import reload_objects
+
+    return reload_objects
