@@ -228,7 +228,7 @@ class StatementWatch:
         """The position of the latest statement that has failed or may have written, even if it was rolled back."""
         self._last_guess = NO_WRITE  # a statement whose text only may write
         self._database = database
-        self._changes = _count_changes(driver_connection) if database == "sqlite" else None
+        self._changes = count_changes(driver_connection) if database == "sqlite" else None
         self._waiting: list[tuple[int, weakref.ref[WaitingObserver]]] = []
         self._savepoints: list[tuple[str, int, Write, Write, int | None]] = []
         self._failures: list[int] = []
@@ -260,7 +260,7 @@ class StatementWatch:
         Other tasks may note statements while `ask_postgresql` waits. Its answer does not cover those, so they still count.
         """
         guess = self._last_guess
-        changes = None if self._changes is None else _count_changes(driver_connection)
+        changes = None if self._changes is None else count_changes(driver_connection)
         if self.has_open_guess:
             if changes is not None:
                 has_written = changes != self._changes and driver_connection.in_transaction
@@ -376,7 +376,7 @@ def _judge_write(sql: str, database: str) -> bool | None:
     return False if is_plain and all(map(known.fullmatch, _CALLED_NAME.findall(bare))) else None
 
 
-def _count_changes(driver_connection: Any) -> int | None:
+def count_changes(driver_connection: Any) -> int | None:
     """Return the number of rows that a SQLite connection has changed, or None if it is closed or its driver does not tell."""
     try:
         return getattr(driver_connection, "total_changes", None)

@@ -18,6 +18,7 @@ from holdfast.runtime.positions import next_position
 from holdfast.transactions.sqlalchemy.connections import (
     ask_if_needed,
 )
+from holdfast.transactions.sqlalchemy.joined_savepoints import ask_about_savepoint
 from holdfast.transactions.sqlalchemy.selection import Selection, list_routed
 from holdfast.transactions.sqlalchemy.statements import (
     ask_postgresql,
@@ -29,7 +30,7 @@ from holdfast.transactions.sqlalchemy.tracking import (
     list_open_connections,
     list_own_sessions,
 )
-from holdfast.transactions.statements import NO_WRITE, has_savepoint_written
+from holdfast.transactions.statements import NO_WRITE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -72,20 +73,8 @@ def _find_write_since(session: Session, position: int, *, may_await: bool = Fals
 
 def has_hidden_write(connection: Connection) -> bool:
     """Return whether PostgreSQL reports a write that no statement has shown, such as a `COPY`. Only a blocking driver is asked."""
-    return _can_ask_at_once(connection) and ask_postgresql(connection)
-
-
-def has_hidden_write_in_savepoint(session: Session, connection: Connection) -> bool:
-    """Do what `has_hidden_write` does, for the savepoint in which `session` has joined the transaction of `connection`."""
-    if not _can_ask_at_once(connection):
-        return False
-    # In this mode, a session sets its savepoint only inside one of the caller.
-    depth = 2 if session.join_transaction_mode == "conditional_savepoint" else 1
-    return ask_postgresql(connection, functools.partial(has_savepoint_written, depth=depth))
-
-
-def _can_ask_at_once(connection: Connection) -> bool:
-    return connection.dialect.name == "postgresql" and not connection.dialect.is_async
+    dialect = connection.dialect
+    return dialect.name == "postgresql" and not dialect.is_async and ask_postgresql(connection)
 
 
 def ask_database_after(step: Call, named: Selection | None) -> Call:
@@ -111,7 +100,13 @@ async def _call_and_ask(step: Call, named: Selection | None) -> object:
 async def _ask_sessions(named: Selection | None, position: int) -> None:
     for each in {*(named.owners if named else ()), *list_own_sessions()}:
         if outer := sys.modules["sqlalchemy.ext.asyncio"].async_session(each):
-            await outer.run_sync(_find_write_since, position, may_await=True)
+            await outer.run_sync(_ask_connections, position)
+
+
+def _ask_connections(session: Session, position: int) -> None:
+    _find_write_since(session, position, may_await=True)
+    for each in list_open_connections(session):
+        ask_about_savepoint(session, each)
 
 
 def list_unflushed(session: Session) -> list[object]:

@@ -13,6 +13,7 @@ rollback only beforehand, so one that the caller owns needs other signs:
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import inspect
@@ -486,6 +487,22 @@ def ask_if_needed(connection: Connection) -> None:
         if _find_listeners(connection) is None:
             _Listeners(connection)
         await_answer(connection)
+
+
+@contextlib.contextmanager
+def take_turn_to_ask(connection: Connection) -> Iterator[bool]:
+    """Let the end of an asynchronous connection's transaction wait for a query in the block. Yield False if it has begun to end."""
+    if _find_listeners(connection) is None:
+        _Listeners(connection)
+    watch = find_watch(connection)
+    while watch.answered is not None:
+        await_in_greenlet(watch.answered.wait())
+    answered = watch.answered = asyncio.Event()
+    try:
+        yield not watch.is_ending
+    finally:
+        watch.answered = None
+        answered.set()
 
 
 def note_error(context: ExceptionContext) -> BaseException | None:

@@ -17,7 +17,6 @@ from holdfast.transactions.sqlalchemy.changes import (
     ask_database_after,
     describe_changes,
     has_hidden_write,
-    has_hidden_write_in_savepoint,
     list_unflushed,
     may_have_changes,
     watch_other_sessions,
@@ -30,6 +29,7 @@ from holdfast.transactions.sqlalchemy.connections import (
     watch_for_lock,
     watch_for_result,
 )
+from holdfast.transactions.sqlalchemy.joined_savepoints import find_savepoint, is_savepoint_empty
 from holdfast.transactions.sqlalchemy.listeners import (
     listen_to_object,
 )
@@ -249,16 +249,11 @@ class SessionCommit:
         written = list(filter(self._may_have_earlier_writes, connections))
         if not written or any(has_hidden_write(it) for it in connections if it not in written):
             return []
-        in_savepoints = filter(self._find_savepoint, written)
-        is_hidden = any(has_hidden_write_in_savepoint(self._session, it) for it in in_savepoints)
-        return [] if is_hidden else written
+        in_savepoints = [it for it in written if find_savepoint(self._session, it)]
+        return written if all(is_savepoint_empty(self._session, it) for it in in_savepoints) else []
 
     def _is_last_user(self, connection: Connection) -> bool:
         return find_watch(connection).session_transaction_id == id(self._session.get_transaction())
-
-    def _find_savepoint(self, connection: Connection) -> int:
-        """Return the position of the savepoint in which the session's transaction has joined `connection`, or 0."""
-        return find_watch(connection).savepoint_of_session if self._is_last_user(connection) else 0
 
     def _has_done_more_than_read(self, connection: Connection) -> bool:
         """Return whether a statement has failed or may have written since the session's transaction joined `connection`."""
@@ -295,7 +290,7 @@ class SessionCommit:
     def observe(self, observer: ResultObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
         if connections := self._list_written_before():
-            savepoints = {each: self._find_savepoint(each) for each in connections}
+            savepoints = {each: find_savepoint(self._session, each) for each in connections}
             return watch_for_result(savepoints, observer).has_ended
         watch = self._watch_open_connections()
         waiting = watch.add_result(observer)

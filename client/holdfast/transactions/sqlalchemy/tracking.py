@@ -18,6 +18,7 @@ from holdfast.transactions.sqlalchemy.connections import (
     committed,
     note_error,
 )
+from holdfast.transactions.sqlalchemy.joined_savepoints import note_savepoint
 from holdfast.transactions.sqlalchemy.listeners import (
     SharedListeners,
     listen_at_one_of,
@@ -168,6 +169,8 @@ def _note_connection(
             connection.in_nested_transaction() and session.join_transaction_mode in _SAVEPOINT_MODES
         )
         watch.savepoint_of_session = watch.last_savepoint if has_savepoint else 0
+        if has_savepoint:
+            note_savepoint(connection)
     if commits := _commits.get(session):
         for each in _list_alive(commits):
             each.watch_connection(connection)
