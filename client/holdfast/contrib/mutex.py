@@ -59,9 +59,8 @@ class Mutex(GuardedBlock[LockEntry]):
                 raise TypeError(f"a Mutex has no option {name!r}: {remedy}")
         if not isinstance(key, str):
             raise TypeError(f"a Mutex takes one key as text, not {type(key).__name__}")
-        self._lock: BlockingLock[BlockingGrant] = client.lock(
-            key, **{**options, "transaction": False}
-        )
+        options["transaction"] = False  # a library expects the mutex to be free after `release`
+        self._lock: BlockingLock[BlockingGrant] = client.lock(key, **options)
         if not isinstance(self._lock, BlockingLock):
             raise TypeError("a Mutex blocks its thread, so it needs a client from connect_sync")
         self._client = client
