@@ -1,31 +1,33 @@
-"""Tests of the guard that keeps a test without a database from storing records in the real one."""
+"""Tests of the guard that keeps the tests of a Django project from changing the records of its real store."""
 
 from __future__ import annotations
 
 import asyncio
-import functools
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
+from celery import Celery
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import connection
-from django.db.backends.base.base import BaseDatabaseWrapper
-from django.test import SimpleTestCase, override_settings
+from django.test import override_settings
+from django.test.utils import setup_test_environment, teardown_test_environment
 from sqlalchemy import create_engine, inspect, make_url
 
 from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.contrib._django_address import build_address
+from holdfast.contrib.celery import LockedTask, OnceTask, client_of
 from holdfast.contrib.django import LockedCommand, get_client
 from holdfast.testing import check_handler
 from kit.django_projects import append_to_files, build_database_settings, run_python
 from kit.mysql import to_sqlalchemy_url
 from kit.payments import PAID, Shop
 
-REFUSAL = r"this test has no test database.*Nothing was stored.*HOLDFAST_ADDRESS"
-WARNING = "takes its locks in the store of the real database"
+REFUSAL = r"this is a test run.*Nothing was stored.*HOLDFAST_ADDRESS"
+WARNING = "takes its locks in the application's real store"
 BY = {"reason": "a test", "operator": "ann"}
 
 
@@ -37,15 +39,22 @@ def hf(tmp_path, monkeypatch):
     get_client().close()
 
 
+@pytest.fixture
+def real_address(tmp_path, monkeypatch):
+    """The address of a SQLite file in `tmp_path`, which the project's own settings name as its store."""
+    address = f"sqlite:///{tmp_path}/locks.db"
+    monkeypatch.setattr(settings, "HOLDFAST_ADDRESS", address, raising=False)
+    return address
+
+
 @contextmanager
-def run_test_case(databases=()):
-    """Run the block as Django runs the tests of a `SimpleTestCase` with these `databases`."""
-    case = type("Case", (SimpleTestCase,), {"databases": databases})
-    case.setUpClass()
+def run_as_test():
+    """Run the block in the environment that both runners set up for a project's tests."""
+    setup_test_environment()
     try:
         yield
     finally:
-        case.doClassCleanups()
+        teardown_test_environment()
 
 
 def send_receipt(hf):
@@ -81,7 +90,7 @@ READS = {
 
 @pytest.mark.parametrize("call", WRITES)
 def test_call_that_stores_records_is_refused_before_it_connects(hf, tmp_path, call):
-    with run_test_case(), pytest.raises(ImproperlyConfigured, match=REFUSAL):
+    with run_as_test(), pytest.raises(ImproperlyConfigured, match=REFUSAL):
         WRITES[call](hf)
     hf.close()
     assert list(tmp_path.iterdir()) == []
@@ -93,7 +102,7 @@ def test_every_cluster_call_is_known_to_read_or_to_be_refused():
 
 
 def test_plain_locks_work_with_one_warning(hf, caplog):
-    with run_test_case():
+    with run_as_test():
         for _ in range(2):
             with hf.lock("a"):
                 assert hf.is_locked("a")
@@ -102,16 +111,18 @@ def test_plain_locks_work_with_one_warning(hf, caplog):
 
 def test_client_lock_and_grant_from_before_the_test_store_nothing(hf):
     lock = hf.lock("b", on_unclean="refuse")
-    with hf.lock("a") as grant, run_test_case():
+    with hf.lock("a") as grant, run_as_test():
         with pytest.raises(ImproperlyConfigured, match=REFUSAL):
             grant.complete("done", retain=60)
         with pytest.raises(ImproperlyConfigured, match=REFUSAL):
             lock.acquire()
+        with pytest.raises(ImproperlyConfigured, match=REFUSAL):
+            grant.checkpoint("half")
     assert (list(hf.all_closures()), hf.is_locked("a")) == ([], False)
 
 
 def test_attempt_that_began_before_the_test_stores_its_result(hf):
-    case = run_test_case()
+    case = run_as_test()
     try:
         hf.once("begun")(lambda: case.__enter__())()  # noqa: PLW0108 - a handler needs a signature
     finally:
@@ -127,7 +138,7 @@ def test_command_runs_but_cannot_complete_its_grant(hf):
         def handle(self, *args, **options):
             self.grant.complete("done", retain=60)
 
-    with run_test_case(), pytest.raises(ImproperlyConfigured, match=REFUSAL):
+    with run_as_test(), pytest.raises(ImproperlyConfigured, match=REFUSAL):
         call_command(Report())
     assert list(hf.all_closures()) == []
 
@@ -145,28 +156,61 @@ def call_in_event_loop(hf):
 
 
 @pytest.mark.parametrize("call", [send_receipt, call_in_thread, call_in_event_loop])
-@pytest.mark.parametrize("databases", ["__all__", {"default"}], ids=["all", "default"])
-def test_any_caller_is_refused_only_while_the_database_is_blocked(hf, tmp_path, call, databases):
-    with run_test_case(), pytest.raises(ImproperlyConfigured, match=REFUSAL):
+def test_any_caller_is_refused_only_during_the_test_run(hf, tmp_path, call):
+    with run_as_test(), pytest.raises(ImproperlyConfigured, match=REFUSAL):
         call(hf)
-    with run_test_case(databases):
-        assert call(hf) == "sent"
     assert call(hf) == "sent"
     assert not (tmp_path / "shop.db").exists()  # Django has never connected
 
 
-def test_explicit_address_is_not_guarded_even_if_it_is_the_real_store(hf, caplog):
-    with run_test_case(), override_settings(HOLDFAST_ADDRESS=build_address(connection)):
+def test_call_is_refused_while_a_test_overrides_the_allowed_hosts(hf):
+    with (
+        run_as_test(),
+        override_settings(ALLOWED_HOSTS=["shop.example"]),
+        pytest.raises(ImproperlyConfigured, match=REFUSAL),
+    ):
+        send_receipt(hf)
+
+
+def test_real_store_is_guarded_again_after_a_test_has_used_its_own(hf, tmp_path, real_address):
+    with run_as_test():
+        with override_settings(HOLDFAST_ADDRESS=f"sqlite:///{tmp_path}/own.db"):
+            assert send_receipt(hf) == "sent"
+        with pytest.raises(ImproperlyConfigured, match=re.escape(real_address)):
+            send_receipt(hf)
+
+
+def test_store_in_memory_is_guarded_only_if_it_has_a_file(hf, tmp_path, monkeypatch, locks):
+    with run_as_test():
+        monkeypatch.setattr(settings, "HOLDFAST_ADDRESS", locks.address, raising=False)
+        assert send_receipt(hf) == "sent"
+        monkeypatch.setattr(settings, "HOLDFAST_ADDRESS", f"memory://{tmp_path}/locks")
+        with pytest.raises(ImproperlyConfigured, match=REFUSAL):
+            send_receipt(hf)
+
+
+def test_refusal_does_not_show_the_password_of_the_store(hf, monkeypatch, unreachable):
+    address = unreachable.replace("http://", "postgresql://shop:secret@") + "/shop"
+    monkeypatch.setattr(settings, "HOLDFAST_ADDRESS", address, raising=False)
+    with run_as_test(), pytest.raises(ImproperlyConfigured, match=r"shop:\*\*\*@"):
+        send_receipt(hf)
+
+
+def test_address_that_a_test_sets_is_not_guarded_even_if_it_is_the_real_store(hf, caplog):
+    with run_as_test(), override_settings(HOLDFAST_ADDRESS=build_address(connection)):
         assert send_receipt(hf) == "sent"
         assert hf.acquire_lock("a")
     assert WARNING not in caplog.text
 
 
-def test_grant_of_an_explicit_store_completes_after_the_setting_has_ended(hf, locks):
-    with run_test_case():
-        with override_settings(HOLDFAST_ADDRESS=locks.address):
+def test_grant_of_a_tests_store_completes_after_the_setting_has_ended(hf, tmp_path):
+    own_store = override_settings(HOLDFAST_ADDRESS=f"sqlite:///{tmp_path}/own.db")
+    with run_as_test():
+        with own_store:
             grant = hf.lock("a").acquire()
         grant.complete("done", retain=60)
+    with own_store:
+        assert [each.key for each in hf.all_closures(by="done")] == ["a"]
 
 
 @pytest.mark.parametrize(
@@ -184,7 +228,7 @@ def test_sqlite_file_is_a_test_database_only_by_its_setting(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(connection.settings_dict, "NAME", name)
     monkeypatch.setitem(connection.settings_dict, "TEST", {"NAME": test_name})
-    with run_test_case():
+    with run_as_test():
         if is_refused:
             with pytest.raises(ImproperlyConfigured, match=REFUSAL):
                 send_receipt(hf)
@@ -197,39 +241,59 @@ def test_mirror_of_an_alias_that_this_deployment_lacks_stops_no_call(hf, monkeyp
     assert send_receipt(hf) == "sent"
 
 
-def instrument(monkeypatch, calls, *, keeps_names):
-    """Wrap the methods of Django's connections, as monitoring does."""
-
-    def wrap(method):
-        def wrapper(self, *args, **kwargs):
-            calls.append(self.vendor)
-            return method(self, *args, **kwargs)
-
-        return functools.wraps(method)(wrapper) if keeps_names else wrapper
-
-    for name in ("connect", "cursor", "ensure_connection"):
-        monkeypatch.setattr(BaseDatabaseWrapper, name, wrap(getattr(BaseDatabaseWrapper, name)))
+@pytest.fixture
+def app(real_address):
+    """A Celery app with eager tasks on the real store, whose client exists before any test runs."""
+    app = Celery(set_as_current=False, fixups=[], broker="memory://")
+    app.conf.update(holdfast_address=real_address, task_always_eager=True)
+    with client_of(app):
+        yield app
 
 
-@pytest.mark.parametrize("keeps_names", [True, False])
-def test_instrumentation_is_neither_called_nor_taken_for_a_test_runner(
-    hf, monkeypatch, caplog, keeps_names
-):
-    calls = []
-    instrument(monkeypatch, calls, keeps_names=keeps_names)
-    assert (send_receipt(hf), hf.acquire_lock("a"), calls) == ("sent", True, [])
-    with run_test_case("__all__"):
-        assert send_receipt(hf) == "sent"
-    with run_test_case(), pytest.raises(ImproperlyConfigured, match=REFUSAL):
-        send_receipt(hf)
-    assert WARNING not in caplog.text
+def declare_task(app):
+    @app.task(base=OnceTask, once="orders/{order}/label", shared=False)
+    def create_label(order: int) -> str:
+        return "created"
+
+    return create_label
 
 
-def test_instrumentation_that_a_test_adds_does_not_hide_the_block(hf):
-    with run_test_case(), pytest.MonkeyPatch.context() as monkeypatch:
-        instrument(monkeypatch, [], keeps_names=True)
-        with pytest.raises(ImproperlyConfigured, match=REFUSAL):
-            send_receipt(hf)
+def test_eager_task_is_refused_only_during_the_test_run(app, tmp_path):
+    task = declare_task(app)
+    with run_as_test(), pytest.raises(ImproperlyConfigured, match=REFUSAL):
+        task.delay(1).get()
+    assert list(tmp_path.iterdir()) == []
+    assert task.delay(1).get() == "created"
+
+
+def test_eager_tasks_use_the_store_that_a_test_sets(hf, app, tmp_path, locks):
+    @app.task(base=LockedTask, lock="report", shared=False)
+    def report() -> bool:
+        return hf.is_locked("report")
+
+    with run_as_test(), override_settings(HOLDFAST_ADDRESS=locks.address):
+        assert (declare_task(app).delay(1).get(), report.delay().get()) == ("created", True)
+        assert [each.key for each in hf.all_closures(by="done")] == ["orders/1/label"]
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_app_keeps_its_client_if_its_store_is_in_memory_or_no_test_runs(app, locks):
+    in_memory = Celery(set_as_current=False, fixups=[])
+    in_memory.conf.holdfast_address = locks.address
+    elsewhere = override_settings(HOLDFAST_ADDRESS="memory://elsewhere")
+    with client_of(in_memory) as client, run_as_test(), elsewhere:
+        assert client_of(in_memory) is client
+        assert send_receipt(client) == "sent"
+    with elsewhere:
+        assert client_of(app) is not get_client()
+
+
+def test_app_may_use_the_store_that_a_test_sets_in_celerys_namespace(tmp_path):
+    app = Celery(set_as_current=False, fixups=[])
+    app.config_from_object("django.conf:settings", namespace="CELERY")
+    own_store = override_settings(CELERY_HOLDFAST_ADDRESS=f"sqlite:///{tmp_path}/own.db")
+    with run_as_test(), own_store, client_of(app) as client:
+        assert send_receipt(client) == "sent"
 
 
 @pytest.mark.slow
@@ -252,7 +316,7 @@ def test_checker_needs_no_database(hf, tmp_path):
         return provider.find(order)
 
     provider = Provider()
-    with run_test_case():
+    with run_as_test():
 
         @hf.payment("checked/{order}", find=find, book=book, resend_for=3600)
         def collect(order: str):
@@ -291,7 +355,7 @@ def report(caller):
         send_receipt(caller)
         outcome = "stored"
     except ImproperlyConfigured as error:
-        outcome = "refused" if "has no test database" in str(error) else "storeless"
+        outcome = "refused" if "this is a test run" in str(error) else "storeless"
     with open("outcomes", "a") as file:
         file.write(f"{caller} {outcome}\\n")
 """,
@@ -333,6 +397,37 @@ class Whole(TestCase):
 
     def test_all(self):
         report("all")
+""",
+    "plain.py": """
+import unittest
+from receipts import report
+
+def setUpModule():
+    report("module")
+
+class Plain(unittest.TestCase):
+    def test_plain(self):
+        report("plain")
+""",
+    "late_hosts.py": """
+from django.test import SimpleTestCase, override_settings
+
+class Late(SimpleTestCase):
+    @override_settings(ALLOWED_HOSTS=["shop.example"])
+    def test_late(self):
+        from receipts import report
+        report("hosts")
+""",
+    "late_store.py": """
+import os
+from django.test import SimpleTestCase, override_settings
+
+class Late(SimpleTestCase):
+    def test_late(self):
+        with override_settings(HOLDFAST_ADDRESS=f"sqlite:///{os.getcwd()}/own.db"):
+            from receipts import report
+            report("own")
+        report("after")
 """,
     "functions.py": """
 from receipts import report
@@ -462,8 +557,57 @@ def test_pytest_django_refuses_records_until_the_test_database_exists(
     assert list_real_tables(tmp_path, address) == []
 
 
+def create_project_with_address(folder):
+    """Create a project whose settings name its store."""
+    create_project(folder, None)
+    append_to_files(folder, {"settings.py": f"HOLDFAST_ADDRESS = 'sqlite:///{folder}/locks.db'"})
+
+
 @pytest.mark.slow
-def test_program_that_has_only_imported_the_test_runners_stores_its_records(tmp_path):
-    create_project(tmp_path, None)
-    program = "import django.test.runner, pytest_django.plugin, receipts; django.setup(); receipts.report('real')"
-    assert run_tests(tmp_path, "-c", program) == {"real": "stored"}
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("manage.py", "fork", "test", "--parallel=2", "test_whole", "plain"),
+        pytest.param(
+            ("manage.py", "spawn", "test", "--parallel=2", "test_whole", "plain"),
+            marks=pytest.mark.release,
+        ),
+        (*PYTEST, "test_whole.py", "plain.py"),
+    ],
+    ids=["fork", "spawn", "pytest"],
+)
+def test_every_kind_of_test_leaves_the_store_of_the_settings_alone(tmp_path, command):
+    create_project_with_address(tmp_path)
+    assert run_tests(tmp_path, *command) == dict.fromkeys(("all", "module", "plain"), "refused")
+    assert list(tmp_path.glob("locks.db*")) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("module", "expected"),
+    [("late_hosts", {"hosts": "refused"}), ("late_store", {"own": "stored", "after": "refused"})],
+)
+def test_override_counts_although_it_began_before_holdfast_was_imported(tmp_path, module, expected):
+    create_project_with_address(tmp_path)
+    assert run_tests(tmp_path, "manage.py", "fork", "test", module) == expected
+
+
+PRODUCTION = """
+import django.test.runner, pytest_django.plugin, receipts
+from django.core.mail.backends.locmem import EmailBackend
+
+django.setup()
+receipts.report("imported")
+EmailBackend()  # creates the outbox
+receipts.report("locmem")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "hosts", ["", "ALLOWED_HOSTS = ['testserver']"], ids=["none", "testserver"]
+)
+def test_production_that_only_resembles_a_test_run_stores_its_records(tmp_path, hosts):
+    create_project_with_address(tmp_path)
+    append_to_files(tmp_path, {"settings.py": hosts})
+    assert run_tests(tmp_path, "-c", PRODUCTION) == {"imported": "stored", "locmem": "stored"}

@@ -48,6 +48,7 @@ class BlockingGrant(Grant):
         """Store the progress of the work, so that the next holder can resume it."""
         require_string("a checkpoint", value)
         self._hold.raise_if_lost()  # first: a forked child has no event loop that could raise it
+        self._runner.guard.check_write("grant.checkpoint")
         self._runner.run_coroutine(self._hold.session.checkpoint(self._hold, value))
 
     @share_docstring(AsyncGrant.complete)

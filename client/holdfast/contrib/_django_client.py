@@ -37,7 +37,7 @@ from django.db.backends.signals import connection_created
 from holdfast.blocking.client import Client, connect_sync
 from holdfast.blocking.write_guard import GuardedPorts
 from holdfast.contrib._django_address import build_address, is_test_database
-from holdfast.contrib._django_guard import RealDatabaseGuard
+from holdfast.contrib._django_guard import RealStoreGuard
 from holdfast.runtime.process_claims import ClaimScope
 from holdfast.settings import Settings
 
@@ -156,7 +156,7 @@ def connect_to_store(address: Any, options: dict[str, Any]) -> Client:
 def _create_guarded_client(address: Any, options: dict[str, Any]) -> Client:
     with _WORKERS.include_new_clients():
         checked = connect_sync(address, **options)._settings  # noqa: SLF001 - our own client, which has opened nothing
-    return Client(checked, functools.partial(GuardedPorts, guard=RealDatabaseGuard(address)))
+    return Client(checked, functools.partial(GuardedPorts, guard=RealStoreGuard(address)))
 
 
 def _is_worker_of_test_run() -> bool:

@@ -1,17 +1,16 @@
-"""Keeps a test that has no database from storing records in the project's real database.
+"""Keeps the tests of a Django project from changing the records of its real store.
 
-A test runner creates no test database for tests that declare none. It blocks Django's connections instead, but not Holdfast's:
+A test runner gives a project a test database and a mailbox of its own, but knows nothing of Holdfast's store:
 
-    time 0  the runner selects only a `SimpleTestCase`, so the settings still name the real database
-    time 1  the test calls a payment handler with a fake provider, and its `Paid` is stored there
+    time 0  the runner starts, and the settings still name the real store
+    time 1  a test calls a payment handler with a fake provider, and its `Paid` is stored there
     time 2  the application calls the handler for the real order of that number, and gets the test's result
 
-Both Django's test cases and pytest-django block a database by replacing `BaseDatabaseWrapper.ensure_connection`. That replacement
-is the evidence on which the guard acts. It holds for all threads, and lasts exactly as long as the block.
+So in a test run, a store counts as the real one unless it is in memory, belongs to the test database, or was set by a test.
 
 Mistakes to avoid:
-* Taking an imported module or a wrapped method as evidence. Production code imports `django.test`, and monitoring wraps methods.
-* Asking the real connection whether it is blocked. If it is not, it connects.
+* Giving the tests a store in memory without being asked. One wrong guess in production would give a lock two holders.
+* Deciding when the client is made. A project may make it before the runner starts.
 """
 
 from __future__ import annotations
@@ -22,90 +21,94 @@ from typing import TYPE_CHECKING, Any, Final
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
-from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.backends.dummy.base import DatabaseWrapper as DummyDatabaseWrapper
 
 from holdfast.blocking.write_guard import WriteGuard
 from holdfast.contrib._django_address import build_address, is_test_database
+from holdfast.contrib._django_test_runs import is_replaced, is_test_run
 from holdfast.options import AttemptOptions
 from holdfast.runtime.logs import log
+from holdfast.stores.address import capabilities_of, mask_passwords
+from holdfast.stores.capabilities import MEMORY
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions
 
-_DJANGO_TEST: Final = "django.test."
-_PYTEST_DJANGO: Final = "pytest_django."
+_SETTING: Final = "HOLDFAST_ADDRESS"
 _REMEDY: Final = (
-    'Set HOLDFAST_ADDRESS="memory://name-of-the-test" in the test, with override_settings or the fixture `settings`. On '
-    "PostgreSQL and MySQL, you can instead give it a test database, with TestCase or the fixture `db`. If the database "
-    'is one for tests, set TEST["NAME"] to its name'
+    'Give the test its own store: set HOLDFAST_ADDRESS="memory://name-of-the-test", or the address of another store for tests, '
+    "with override_settings or the fixture `settings`. get_client() and Celery's tasks follow that setting"
 )
 
 
-class RealDatabaseGuard(WriteGuard):
-    """Refuses records, and warns of plain locks, while the store at `address` belongs to a real database that a test blocks."""
+class RealStoreGuard(WriteGuard):
+    """Refuses records, and warns of plain locks, while tests run and the store at `address` is not theirs."""
 
     def __init__(self, address: Any) -> None:
         self._address = address
+        self._is_for_tests = False
+        """Whether the store is known to be for tests. It stays so, because a grant may outlast the settings that chose it."""
 
     def check_acquire(self, keys: tuple[str, ...], options: LockOptions) -> None:
-        name = self._find_blocked_database()
-        if name is None:
+        if not self._is_real_store_in_test_run():
             return
         if isinstance(options, AttemptOptions):
-            raise _build_refusal(f"once, payment or settle for {keys[0]!r}", name)
+            raise self._build_refusal(f"once, payment or settle for {keys[0]!r}")
         if options.on_unclean != "grant" or options.unclean_on_error:
-            raise _build_refusal(f"the lock on {keys[0]!r}, which records an unclean end,", name)
-        _warn_of_plain_lock(name)
+            raise self._build_refusal(f"the lock on {keys[0]!r}, which records an unclean end,")
+        _warn_of_plain_lock(self._describe_store())
 
     def check_write(self, call: str) -> None:
-        if (name := self._find_blocked_database()) is not None:
-            raise _build_refusal(call, name)
+        if self._is_real_store_in_test_run():
+            raise self._build_refusal(call)
 
-    def _find_blocked_database(self) -> str | None:
-        """Return the name of the default database if it is blocked, is no test database, and decides the guarded address."""
-        blocker = getattr(BaseDatabaseWrapper.ensure_connection, "__module__", None) or ""
-        if not blocker.startswith((_DJANGO_TEST, _PYTEST_DJANGO)):
-            return None  # outside a test run, this is the whole cost of the guard
-        connection = connections[DEFAULT_DB_ALIAS]
-        if is_test_database(connection) or not self._is_store_of(connection):
-            return None
-        if blocker.startswith(_DJANGO_TEST) and not _is_refused_by_test_case(connection):
-            return None
-        return str(connection.settings_dict["NAME"])
-
-    def _is_store_of(self, connection: Any) -> bool:
-        """Return whether the guarded address comes from `connection`. A grant may outlast the settings that chose its store."""
-        if getattr(settings, "HOLDFAST_ADDRESS", None):
+    def _is_real_store_in_test_run(self) -> bool:
+        if self._is_for_tests or not is_test_run():
             return False
-        try:
-            return bool(build_address(connection) == self._address)
-        except ImproperlyConfigured:
-            return False
+        self._is_for_tests = (
+            is_in_memory(self._address)
+            or _is_set_by_test(self._address)
+            or _belongs_to_test_database(self._address)
+        )
+        return not self._is_for_tests
+
+    def _describe_store(self) -> str:
+        return mask_passwords(str(self._address))
+
+    def _build_refusal(self, call: str) -> ImproperlyConfigured:
+        return ImproperlyConfigured(
+            f"Holdfast refused {call} because this is a test run, and the call would change the records of the application's "
+            f"real store, {self._describe_store()}. Nothing was stored. {_REMEDY}"
+        )
 
 
-def _is_refused_by_test_case(connection: Any) -> bool:
-    """Return whether the running test case forbids `connection`. Only its replacement of `ensure_connection` knows that."""
-    stand_in = DummyDatabaseWrapper(connection.settings_dict, connection.alias)
+def has_test_set_store() -> bool:
+    """Return whether tests are running, and have set `HOLDFAST_ADDRESS` to a store of their own."""
+    return is_test_run() and bool(getattr(settings, _SETTING, None)) and is_replaced(_SETTING)
+
+
+def is_in_memory(address: Any) -> bool:
+    """Return whether the store at `address` exists only in this process. A memory store with a file does not."""
+    return capabilities_of(address).store == MEMORY.store
+
+
+def _is_set_by_test(address: Any) -> bool:
+    """Return whether a test has put `address` into the setting. Celery's setting has a prefix that the project chooses."""
+    names = (name for name in dir(settings) if name.endswith(_SETTING))
+    return any(getattr(settings, name) == address and is_replaced(name) for name in names)
+
+
+def _belongs_to_test_database(address: Any) -> bool:
+    connection = connections[DEFAULT_DB_ALIAS]
     try:
-        BaseDatabaseWrapper.ensure_connection(stand_in)
-    except Exception as error:  # noqa: BLE001 - an allowed call fails too, because the dummy backend cannot connect
-        return isinstance(error, AssertionError)
-    return False
-
-
-def _build_refusal(call: str, database: str) -> ImproperlyConfigured:
-    return ImproperlyConfigured(
-        f"Holdfast refused {call} because this test has no test database, so the call would change the records of the real "
-        f"database {database!r}. Nothing was stored. {_REMEDY}"
-    )
+        return is_test_database(connection) and bool(build_address(connection) == address)
+    except ImproperlyConfigured:  # the database cannot have a store
+        return False
 
 
 @functools.cache
-def _warn_of_plain_lock(database: str) -> None:
+def _warn_of_plain_lock(store: str) -> None:
     log.warning(
-        "a test without a test database takes its locks in the store of the real database %r, where they can block the "
-        "application. %s",
-        database,
+        "a test takes its locks in the application's real store, %s, where they can block the application. %s",
+        store,
         _REMEDY,
     )

@@ -43,6 +43,7 @@ from holdfast.contrib._celery_attempt import (
     complete_error_args,
     refuse_unfinished_coroutines,
 )
+from holdfast.contrib._celery_client import create_app_client, find_client_of_test
 from holdfast.contrib._celery_options import refuse_key_without_base, refuse_misnamed_options
 from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
@@ -146,12 +147,13 @@ def client_of(app: Celery) -> holdfast.Client:
         app: The app. `app.conf.holdfast_address` and the optional `app.conf.holdfast_options` configure the client.
 
     Returns:
-        The blocking client that all tasks of the app share.
+        The blocking client that all tasks of the app share. While a Django test overrides `HOLDFAST_ADDRESS`, it is the
+        client of that store, unless the app's own store is in memory.
 
     Raises:
         ImproperlyConfigured: `holdfast_address` is not set.
     """
-    client = _clients.get(app)
+    client = find_client_of_test(app.conf) or _clients.get(app)
     if client is None:
         address = app.conf.get("holdfast_address")
         if not address:
@@ -161,7 +163,7 @@ def client_of(app: Celery) -> holdfast.Client:
             )
         options = app.conf.get("holdfast_options") or {}
         # No mutex, which a fork could inherit locked: a client that loses the race has opened nothing.
-        client = _clients.setdefault(app, holdfast.connect_sync(address, **options))
+        client = _clients.setdefault(app, create_app_client(address, options))
         share_templates(app, client)
     return client
 

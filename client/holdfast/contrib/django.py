@@ -54,7 +54,7 @@ def get_client() -> holdfast.Client:
 
     Each call of the client uses the store at `settings.HOLDFAST_ADDRESS`, or else the database that Django's default connection
     names at that time. With SQLite, the store is a file beside the database. A call raises `ImproperlyConfigured` if there is no
-    such store, or if a test without a test database would store a record in the real one. `settings.HOLDFAST_OPTIONS` has further
+    such store, or if a test would change the records of the application's real store. `settings.HOLDFAST_OPTIONS` has further
     arguments of `connect_sync`. A test gets an empty store like this:
 
         def setUp(self):
