@@ -278,8 +278,7 @@ class StatementWatch:
     def note_statement(self, statement: object, driver_connection: object = None) -> None:
         """Update the tracked writes and savepoints after a SQL statement has succeeded. An unreadable one counts as a write."""
         sql = read_text(statement, driver_connection)
-        judge = _judge_write if len(sql) <= _CACHED_CHARACTERS_MAX else _judge_write.__wrapped__
-        if (is_write := sql.startswith("<unreadable") or judge(sql, self._database)) is None:
+        if (is_write := judge_write(sql, self._database)) is None:
             self._last_guess = Write(next_position(), sql)
         elif is_write:
             self.last_write = Write(next_position(), sql)
@@ -363,9 +362,14 @@ def strip_quotes(sql: str) -> str:
     return _QUOTED.sub(lambda it: " x" if it[1] else " ", sql).lower()
 
 
+def judge_write(sql: str, database: str) -> bool | None:
+    """Return whether the result of `read_text` writes, or None if the text does not tell. An unreadable statement writes."""
+    judge = _judge_write if len(sql) <= _CACHED_CHARACTERS_MAX else _judge_write.__wrapped__
+    return sql.startswith("<unreadable") or judge(sql, database)
+
+
 @functools.lru_cache(maxsize=512)
 def _judge_write(sql: str, database: str) -> bool | None:
-    """Return whether a statement writes, or None if its text does not tell."""
     if sql[:6].lower() in ("insert", "update", "delete"):
         return True
     bare = strip_quotes(sql)

@@ -1,8 +1,12 @@
-"""The watcher of SQLAlchemy's transactions. It is imported only after the ORM.
+"""The watcher of SQLAlchemy's transactions. It is imported only after SQLAlchemy, and loads the ORM only if the program has.
 
 Begin with `sessions.py`:
 
     sessions.py         lets results and locks wait for the transaction of a session
+    uses.py             tells the uses of plain locks about statements
+    session_uses.py     tells them about sessions, and lets unflushed changes keep a lock
+    unflushed.py        compares a session's unflushed objects with an earlier copy
+    connection_commits.py  lets locks wait for the transaction of a connection
     selection.py        finds the session that `transaction=` selects
     tracking.py         records the transactions and connections of all sessions
     changes.py          tells whether a session has uncommitted changes

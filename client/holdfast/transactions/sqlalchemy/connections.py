@@ -9,6 +9,9 @@ rollback only beforehand, so one that the caller owns needs other signs:
                         no such proof: it ends when SQLAlchemy drops the transaction's object, or else by a poll
     a rollback          in the event if the connection is blocking; otherwise at the two points above, or by a poll
     a failure of either by a poll, as after the loss of a connection
+
+A commit is refused if one of its locks is known to be lost. SQLAlchemy then forgets the transaction without a ROLLBACK, and the
+pool's next user would commit its rows. So the driver's connection is rolled back first.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ from holdfast.transactions.sqlalchemy.statements import (
     note_failed_statement,
     note_failure_before_commit,
     restore_disconnect,
+    roll_back_driver,
 )
 from holdfast.transactions.statements import WaitingObserver, is_uncommitted
 
@@ -47,6 +51,7 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import SessionTransaction
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
+    from holdfast.errors import LockLost
     from holdfast.transactions.sqlalchemy.listeners import Listener
     from holdfast.transactions.statements import LockObserver, ResultObserver, StatementWatch
 
@@ -101,6 +106,11 @@ class ConnectionWatch:
         )
         self._results: dict[WaitingObserver, None] = {}
         self._locks: list[LockObserver] = []
+        self._session_locks: list[LockObserver] = []
+        """The locks that end with the session's transaction, even if a connection of the caller can still commit."""
+        self._has_caller_ended = False
+        """Whether the caller has begun to end the transaction of its connection, while the session had nothing to flush."""
+        self._loss_error: LockLost | None = None
         self._drop_reports: list[weakref.ref[RootTransaction]] = []
 
     # -- the state
@@ -109,6 +119,21 @@ class ConnectionWatch:
         """Return whether nothing of the transaction can commit any more. Safe from any thread."""
         is_session_over = self._has_failed or self._has_session_left()
         return is_session_over and not any(each.can_commit for each in self._awaited)
+
+    def has_session_ended(self) -> bool:
+        """Return whether the session can commit nothing more of the transaction. Safe from any thread."""
+        if self.is_session_end_reported or self.has_ended():
+            return True
+        return self._has_caller_ended and not any(each.can_commit for each in self._awaited)
+
+    def find_loss_error(self) -> LockLost | None:
+        """Return the error that must keep the transaction from committing, or None. Once found, an error stays."""
+        if self._loss_error is None:
+            results = [each.observer for each in self._results if not each.is_discarded]
+            observers = *self._locks, *self._session_locks, *results
+            finders = [getattr(each, "find_loss_error", None) for each in observers]
+            self._loss_error = next(filter(None, (find() for find in finders if find)), None)
+        return self._loss_error
 
     def _has_session_left(self) -> bool:
         outermost = self._find_outermost()
@@ -142,7 +167,7 @@ class ConnectionWatch:
     @property
     def has_observers(self) -> bool:
         """Whether a lock or a `once` call has not been told of the end yet."""
-        return bool(self._locks or self._results)
+        return bool(self._locks or self._session_locks or self._results)
 
     @property
     def has_results(self) -> bool:
@@ -195,7 +220,20 @@ class ConnectionWatch:
         self._locks.append(lock)
         self._has_failed = False
 
+    def add_session_lock(self, lock: LockObserver) -> None:
+        """Let `lock` wait for the session's own transaction."""
+        self._session_locks.append(lock)
+        self._has_failed = self._has_caller_ended = False
+
     # -- the events
+
+    def note_ending(self, connection: Connection) -> None:
+        """Record that `connection` is about to commit or roll back. If it is the caller's, the session may never be closed."""
+        transaction = connection.get_transaction()
+        if self._session_locks and any(
+            each.is_callers and each.transaction() is transaction for each in self._awaited
+        ):
+            self._has_caller_ended = not self._has_unflushed_objects()
 
     def note_change(self) -> None:
         """Record that the session has rolled back, or has a change that was never flushed."""
@@ -209,6 +247,9 @@ class ConnectionWatch:
         elif not is_committed:
             self._discard(spares_committed_locks=self._is_unchanged())
         self.is_session_end_reported = True
+        self._loss_error = (
+            None  # a lock that still waits for the caller's connection finds it again
+        )
         self.report_if_ended()
 
     def note_commit(self, connection: Connection) -> None:
@@ -256,6 +297,9 @@ class ConnectionWatch:
         if self.is_session_end_reported and self.has_ended():
             self.end_results(list(self._results))
             self._end_locks()
+        is_outcome_known = self.is_session_end_reported or self._has_caller_ended
+        if self._session_locks and is_outcome_known and self.has_session_ended():
+            self._end_session_locks()
 
     def end_discarded_results(self) -> None:
         """Tell the `once` calls whose writes have been rolled back, before the session's own transaction ends."""
@@ -271,18 +315,25 @@ class ConnectionWatch:
 
     def _end_locks(self) -> None:
         locks, self._locks = self._locks, []  # so that no poll overtakes these releases
+        self._tell_locks(locks, untold=self._locks)
+
+    def _end_session_locks(self) -> None:
+        locks, self._session_locks = self._session_locks, []
+        self._tell_locks(locks, untold=self._session_locks)
+
+    def _tell_locks(self, locks: list[LockObserver], *, untold: list[LockObserver]) -> None:
         with _poll_if_interrupted([self]):
             try:
                 for each in locks:
                     _await_if_needed(each.end())
             except BaseException:
-                self._locks += locks
+                untold += locks
                 raise
 
     def _discard(self, *, spares_committed_locks: bool = False) -> None:
         for waiting in self._results:
             waiting.discard()
-        for lock in self._locks:
+        for lock in (*self._locks, *self._session_locks):
             if not (spares_committed_locks and lock.is_work_committed()):
                 lock.discard()
 
@@ -290,6 +341,11 @@ class ConnectionWatch:
         """Let the observers poll for the end, and release their keys in the background."""
         for each in (*self._locks, *(it.observer for it in self._results)):
             each.expect_end(self._is_end_unreported)
+        for each in self._session_locks:
+            each.expect_end(self._is_session_end_unreported)
+
+    def _is_session_end_unreported(self) -> bool:
+        return bool(self._session_locks) and self.has_session_ended()
 
     def _is_end_unreported(self) -> bool:
         return self.has_observers and self.has_ended()
@@ -365,12 +421,15 @@ class _Listeners:
         self._ending: list[ConnectionWatch] = []
         """The watches of a transaction whose COMMIT or ROLLBACK has begun, until it fails or the next transaction begins."""
         self._ending_transaction: weakref.ref[DatabaseTransaction] | None = None
+        self.refusal: LockLost | None = None
+        """The error of a session's refused commit, whose rows the open transaction still has."""
         _listeners[connection] = weakref.ref(self)
         methods: dict[str, Listener] = {}
         for suffix in ("_twophase", ""):
             methods[f"rollback{suffix}"] = self._note_rollback
             methods[f"commit{suffix}"] = self._note_commit
             methods[f"begin{suffix}"] = self._note_begin
+        methods["prepare_twophase"] = self._check_preparation
         methods["after_cursor_execute"] = self._read_statements
         listen_to_object(connection, methods, wider=connection.engine)
         ensure_listener(connection.engine.pool, "reset", _note_return_to_pool, wider=Pool)
@@ -411,7 +470,7 @@ class _Listeners:
         if is_uncommitted(driver_connection):  # another listener has prevented it
             for each in watches:
                 each.note_failure()
-        _report_ends(watches)
+        _report_ends(list(self._ending))
 
     def _fail_ending(self) -> None:
         watches, self._ending = self._ending, []
@@ -420,7 +479,9 @@ class _Listeners:
 
     def _begin_ending(self, connection: Connection) -> list[ConnectionWatch]:
         """Return the watches of the open transaction, which is about to end, and await the confirmation for them."""
-        watches, self.open = list(self.open), {}
+        watches, self.open, self.refusal = list(self.open), {}, None
+        for watch in watches:
+            watch.note_ending(connection)
         self.add_ending(watches, connection)
         transaction = connection.get_transaction()
         self._ending_transaction = None if transaction is None else weakref.ref(transaction)
@@ -461,8 +522,33 @@ class _Listeners:
             connection.invalidate(interruption)  # SQLAlchemy will not send its ROLLBACK
             raise
 
+    def _find_loss_error(self) -> LockLost | None:
+        return self.refusal or next(filter(None, (it.find_loss_error() for it in self.open)), None)
+
+    def _check_preparation(self, *_: object) -> None:
+        """Refuse the first of two phases. The transaction stays open, so SQLAlchemy's own rollback ends it."""
+        if (error := self._find_loss_error()) is not None:
+            raise error
+
+    def _refuse_if_lost(self, connection: Connection, *, is_twophase: bool) -> None:
+        if (error := self._find_loss_error()) is None:
+            return
+        try:
+            if is_twophase:
+                connection.invalidate(error)
+            else:
+                roll_back_driver(connection)
+        finally:
+            self._begin_ending(connection)
+            self._fail_ending()
+        raise error
+
     def _note_commit(self, connection: Connection, *details: object) -> None:
         self._finish_question(connection)
+        # After the first of two phases, other databases may have committed already.
+        is_prepared = bool(details and details[-1])
+        if not is_prepared:
+            self._refuse_if_lost(connection, is_twophase=bool(details))
         # A transaction in two phases, whose event has details, has been prepared and admits no statement.
         needs_check = not details and any(each.has_results for each in self.open)
         try:
@@ -479,6 +565,11 @@ class _Listeners:
 def _find_listeners(connection: Connection) -> _Listeners | None:
     reference = _listeners.get(connection)
     return None if reference is None else reference()
+
+
+def refuse_commit(connection: Connection, error: LockLost) -> None:
+    """Make a commit of the connection's open transaction roll back, and raise `error`."""
+    (_find_listeners(connection) or _Listeners(connection)).refusal = error
 
 
 def ask_if_needed(connection: Connection) -> None:

@@ -136,15 +136,22 @@ class SharedListeners:
             ensure_listener(target, name, listener, wider=self._owner)
 
     def extend_to_existing(self) -> None:
-        """Add the postponed listeners to the objects that exist now, except those that `gc.freeze` has hidden.
+        """Add the postponed listeners to the objects that `list_instances` finds."""
+        if self._postponed:
+            for each in list_instances(self._owner):
+                self.extend_to(each)
 
-        SQLAlchemy has no public list of them, so this asks the garbage collector, which visits every object of the process.
-        """
-        if not self._postponed:
-            return
-        classes = _list_with_subclasses(self._owner)
-        for start in range(0, len(classes), _CLASSES_PER_SEARCH):
-            # Not `get_objects`, whose list would break a tuple that another thread is still building.
-            for each in gc.get_referrers(*classes[start : start + _CLASSES_PER_SEARCH]):
-                if issubclass(type(each), self._owner):  # `isinstance` would evaluate a lazy proxy
-                    self.extend_to(each)
+
+def list_instances[T](owner: type[T]) -> list[T]:
+    """Return the objects of a class that exist now, except those that `gc.freeze` has hidden.
+
+    SQLAlchemy has no public list of them, so this asks the garbage collector, which visits every object of the process.
+    """
+    classes = _list_with_subclasses(owner)
+    found = []
+    for start in range(0, len(classes), _CLASSES_PER_SEARCH):
+        # Not `get_objects`, whose list would break a tuple that another thread is still building.
+        referrers = gc.get_referrers(*classes[start : start + _CLASSES_PER_SEARCH])
+        # `isinstance` would evaluate a lazy proxy.
+        found += [each for each in referrers if issubclass(type(each), owner)]
+    return found

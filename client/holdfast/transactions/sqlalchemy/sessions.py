@@ -7,12 +7,11 @@ import sys
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransactionOrigin, attributes
 
 from holdfast.fencing.transactions import is_autocommitting, is_in_transaction
 from holdfast.runtime.positions import next_position
-from holdfast.stores.sqlite_paths import find_sqlite_file
 from holdfast.transactions.sqlalchemy.changes import (
     ask_database_after,
     describe_changes,
@@ -23,10 +22,11 @@ from holdfast.transactions.sqlalchemy.changes import (
     watch_replacement,
     watch_writes,
 )
+from holdfast.transactions.sqlalchemy.connection_commits import ConnectionCommit, find_file
 from holdfast.transactions.sqlalchemy.connections import (
     ConnectionWatch,
     committed,
-    watch_for_lock,
+    refuse_commit,
     watch_for_result,
 )
 from holdfast.transactions.sqlalchemy.joined_savepoints import find_savepoint, is_savepoint_empty
@@ -37,6 +37,7 @@ from holdfast.transactions.sqlalchemy.selection import Selection, list_routed, r
 from holdfast.transactions.sqlalchemy.statements import (
     find_driver_connection,
     find_watch,
+    roll_back_driver,
 )
 from holdfast.transactions.sqlalchemy.tracking import (
     include_session,
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import SessionTransaction
 
+    from holdfast.errors import LockLost
     from holdfast.transactions.sqlalchemy.listeners import Listener
     from holdfast.transactions.statements import (
         LockObserver,
@@ -121,10 +123,11 @@ def list_open(session: Session) -> list[SessionCommit]:
     """Return the session's only `SessionCommit` if the session or one of its connections has a transaction."""
     if not (session.in_transaction() or list_open_connections(session)):
         return []
-    return [_find_session_commit(session)]
+    return [find_session_commit(session)]
 
 
-def _find_session_commit(session: Session) -> SessionCommit:
+def find_session_commit(session: Session) -> SessionCommit:
+    """Return the watcher of the session's commits, and make it at the first call."""
     found: SessionCommit | None = session.info.get(_INFO_KEY)
     if found is None or session not in found.owners:  # `info` may be a copy
         found = session.info[_INFO_KEY] = SessionCommit(session)
@@ -133,7 +136,7 @@ def _find_session_commit(session: Session) -> SessionCommit:
 
 def count_commits(owner: Session | Connection) -> int:
     """Return a number that rises with each commit of a session. It is 0 for a connection, whose `close` looks like a rollback."""
-    return _find_session_commit(owner).commit_count if isinstance(owner, Session) else 0
+    return find_session_commit(owner).commit_count if isinstance(owner, Session) else 0
 
 
 def list_keeping(owner: Session | Connection) -> list[SessionCommit] | list[ConnectionCommit]:
@@ -142,7 +145,8 @@ def list_keeping(owner: Session | Connection) -> list[SessionCommit] | list[Conn
         return list_open(owner)
     if not owner.in_transaction() or _has_nothing_to_commit(owner):
         return []
-    return [ConnectionCommit(owner)]
+    sessions = [it for it in list_own_sessions() if owner in list_open_connections(it)]
+    return [ConnectionCommit(owner, sessions)]
 
 
 def _has_nothing_to_commit(connection: Connection) -> bool:
@@ -153,30 +157,6 @@ def _has_nothing_to_commit(connection: Connection) -> bool:
     return connection.dialect.name == "sqlite" or is_in_transaction(driver_connection) is False
 
 
-def _find_file(bind: Engine | Connection | None) -> str | None:
-    if bind is None or bind.dialect.name != "sqlite":
-        return None
-    return find_sqlite_file(bind.engine.url.database or "")
-
-
-class ConnectionCommit:
-    """The open transaction of a connection that a lock names instead of a session."""
-
-    obstacle: Final = None
-
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
-        # A session may have taken keys before it had this connection.
-        sessions = [it for it in list_own_sessions() if connection in list_open_connections(it)]
-        self.owners: Final = (connection, *sessions)
-        self.sqlite_file: Final = _find_file(connection)
-        self.is_async: Final[bool] = connection.dialect.is_async
-
-    def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
-        """Notify `observer` when the transaction has ended. Return a poll for the end, because no event follows a commit."""
-        return watch_for_lock(self._connection, observer).has_ended
-
-
 class SessionCommit:
     """Watches a SQLAlchemy session, and notifies waiting `once` calls of commits and rollbacks, including savepoint rollbacks."""
 
@@ -185,6 +165,7 @@ class SessionCommit:
     def __init__(self, session: Session) -> None:
         self._session = session
         self.commit_count: int = 0
+        self._before_commit: Callable[[], None] | None = None
         self._unchanged_since: int | None = None
         """The position of the last commit, unless the session has changed an object or rolled back since."""
         # The keys are weak, because no event reports the end of a transaction whose last ROLLBACK fails.
@@ -196,7 +177,7 @@ class SessionCommit:
         ] = weakref.WeakKeyDictionary()
         methods: dict[str, Listener] = {
             "after_rollback": self._note_rollback,
-            "before_commit": self._watch_untracked_connections,
+            "before_commit": self._prepare_commit,
             "after_transaction_end": self._end_transaction,
             # `close` forgets its unflushed changes before it ends the transaction.
             "pending_to_transient": self._note_change,
@@ -270,7 +251,7 @@ class SessionCommit:
     @property
     def sqlite_file(self) -> str | None:
         """The file path of the session's default database, or None if that database is not SQLite."""
-        return _find_file(self._session.bind)
+        return find_file(self._session.bind)
 
     def describe_failure(self) -> str | None:
         """Return why the session seems unable to store anything more, with the remedy, or None."""
@@ -298,6 +279,16 @@ class SessionCommit:
         if self._has_late_objects():
             waiting.discard()
         return watch.has_ended
+
+    def call_before_commit(self, function: Callable[[], None]) -> None:
+        """Call `function` before each commit looks for a lost lock. It replaces the previous function."""
+        self._before_commit = function
+
+    def observe_own_end(self, observer: LockObserver) -> Callable[[], bool]:
+        """Notify `observer` when the session's transaction has ended, even inside one of the caller. Return a poll."""
+        watch = self._watch_open_connections()
+        watch.add_session_lock(observer)
+        return watch.has_session_ended
 
     def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
         """Notify `observer` when the outermost transactions of the session and its connections have ended. Return a poll."""
@@ -343,6 +334,31 @@ class SessionCommit:
         if (savepoint := self._session.get_nested_transaction()) is not None:
             self._results_by_savepoint.setdefault(savepoint, []).extend(results)
 
+    def _prepare_commit(self, session: Session) -> None:
+        self._watch_untracked_connections(session)
+        if session.in_nested_transaction():  # releasing a savepoint stores nothing
+            return
+        if self._before_commit is not None:
+            self._before_commit()
+        watch = self._find_watch()
+        if watch is not None and (error := watch.find_loss_error()) is not None:
+            self._undo_writes(error)
+            raise error
+
+    def _undo_writes(self, error: LockLost) -> None:
+        """Make sure that the writes of a refused commit are never stored. A session cannot roll back inside its own event."""
+        callers = self.list_callers_connections()
+        for connection in list_open_connections(self._session):
+            if connection not in callers:
+                if not self._session.twophase:  # only its own rollback can end such a transaction
+                    roll_back_driver(connection)
+            elif not find_savepoint(self._session, connection):
+                refuse_commit(connection, error)  # closing the session would leave its rows there
+
+    def list_callers_connections(self) -> list[Any]:
+        """Return the binds and the default connection of the session, which it neither opens nor closes."""
+        return [*list_binds(self._session), *list_routed(self._session)]
+
     def _watch_untracked_connections(self, session: Session) -> None:
         if self._find_watch() and not is_tracked(session.get_transaction()):
             for bind in list_binds(session):
@@ -387,3 +403,28 @@ class SessionCommit:
             each.discard()
         if (watch := self._find_watch()) is not None:
             watch.end_results(results)
+
+
+class SessionOnlyCommit:
+    """The transaction of a session as it keeps a plain lock: without the transaction of a caller's connection around it.
+
+    A test fixture binds its sessions to such a connection, and ends that only after the test.
+    """
+
+    obstacle: Final = None
+
+    def __init__(self, session: Session) -> None:
+        self._commit = find_session_commit(session)
+        callers = self._commit.list_callers_connections()
+        own = [each for each in list_open_connections(session) if each not in callers]
+        self.owners: Final[tuple[object, ...]] = (session, *own)
+        self.is_async: Final[bool] = self._commit.is_async
+
+    @property
+    def sqlite_file(self) -> str | None:
+        """The file path of the session's default database, or None if that database is not SQLite."""
+        return self._commit.sqlite_file
+
+    def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
+        """Notify `observer` when the session commits, rolls back or closes. Return a poll for that."""
+        return self._commit.observe_own_end(observer)

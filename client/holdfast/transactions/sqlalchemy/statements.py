@@ -21,10 +21,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Dialect, Engine, exc, util
 
+from holdfast.fencing.transactions import is_autocommitting
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.logs import log
 from holdfast.runtime.positions import next_position
-from holdfast.transactions.sqlalchemy.listeners import SharedListeners, listen_at_one_of
+from holdfast.stores.own_engines import own_dialects
+from holdfast.transactions.sqlalchemy.listeners import SharedListeners, listen_at_one_of, mutex
 from holdfast.transactions.sqlalchemy.mysql_snapshots import report_snapshot
 from holdfast.transactions.statements import (
     EARLIER_WRITE,
@@ -34,14 +36,19 @@ from holdfast.transactions.statements import (
     has_postgresql_written,
     has_survived_failure,
     is_aborted,
+    is_uncommitted,
+    judge_write,
+    read_text,
     reports_status,
 )
+from holdfast.transactions.uses import has_open_uses
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from sqlalchemy import Connection
     from sqlalchemy.engine import ExceptionContext
+    from sqlalchemy.orm import SessionTransaction
 
     from holdfast.transactions.statements import Write
 
@@ -54,6 +61,11 @@ _MYSQL_DIALECTS: Final = ("mysql", "mariadb")
 await_in_greenlet: Final = getattr(util, "await_", None) or util.await_only
 
 _dialect_listeners: Final = SharedListeners(Dialect)
+
+_locked_statement_listeners: Final[set[Callable[[Connection, object], None]]] = set()
+"""The functions that are told of each statement under a lock. Their modules depend on this one."""
+
+_is_watching = False
 
 _statements: Final[weakref.WeakKeyDictionary[Connection, _TransactionWatch]] = (
     weakref.WeakKeyDictionary()
@@ -72,6 +84,8 @@ class _TransactionWatch(StatementWatch):
         self.transaction: Final = transaction and weakref.ref(transaction)
         self.unread: Final[list[tuple[object, weakref.ref[object]]]] = []
         """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
+        self.session_transactions: list[weakref.ref[SessionTransaction]] = []
+        """The outermost transactions of the sessions that use the connection, with the latest user last. Some may have ended."""
         self.session_transaction_id = 0
         """The `id` of the session's transaction that has last begun to use the connection."""
         self.activity_before_session = 0
@@ -93,13 +107,24 @@ class _TransactionWatch(StatementWatch):
 
 
 def watch_statements(on_error: Callable[[ExceptionContext], Any]) -> None:
-    """Start watching the statements of all engines, and let `on_error` handle their errors. Call this once."""
-    for name in _STATEMENT_EVENTS:
-        _dialect_listeners.add(name, _announce_statement)
-    _dialect_listeners.add("handle_error", on_error)
-    if any(map(_dialect_listeners.is_postponed, _STATEMENT_EVENTS)):
-        # An engine that no session uses can take snapshots on MySQL too.
-        listen_at_one_of(_watch_dialect, (Engine, "begin"), (Engine, "engine_connect"))
+    """Start watching the statements of all engines, and let `on_error` handle their errors. Later calls do nothing."""
+    global _is_watching  # noqa: PLW0603 - the listeners belong to the process
+    with mutex.get():
+        if _is_watching:
+            return
+        _is_watching = True
+        for name in _STATEMENT_EVENTS:
+            _dialect_listeners.add(name, _announce_statement)
+        _dialect_listeners.add("handle_error", on_error)
+        if any(map(_dialect_listeners.is_postponed, _STATEMENT_EVENTS)):
+            # An engine that no session uses can write under a lock too, also in a transaction that is already open.
+            listen_at_one_of(_watch_dialect, (Engine, "begin"), (Engine, "engine_connect"))
+            _dialect_listeners.extend_to_existing()
+
+
+def report_locked_statements(listener: Callable[[Connection, object], None]) -> None:
+    """Call `listener` before each statement of the application that runs under a lock."""
+    _locked_statement_listeners.add(listener)
 
 
 def _watch_dialect(connection: Connection) -> None:
@@ -108,9 +133,12 @@ def _watch_dialect(connection: Connection) -> None:
 
 def _announce_statement(_: object, statement: object, *details: Any) -> None:
     """Note a statement that a dialect is about to run."""
-    if (context := details[-1]) is None:
+    if (context := details[-1]) is None or weakref.ref(context.dialect) in own_dialects:
         return
     connection = context.root_connection
+    if has_open_uses():
+        for listener in _locked_statement_listeners:
+            listener(connection, statement)
     if connection in _statements:
         find_watch(connection, unread_max=_UNREAD_STATEMENTS_MAX).unread.append(
             (statement, weakref.ref(context))
@@ -151,6 +179,52 @@ def find_last_write(connection: Connection, *, may_ask: bool) -> Write:
         return watch.last_write
     ask = functools.partial(ask_postgresql, connection) if may_ask else None
     return watch.find_last_write(find_driver_connection(connection), ask)
+
+
+def judge_statement(connection: Connection, statement: object) -> bool | None:
+    """Return whether a statement that is about to run leaves a write to be committed, or None if its text does not tell."""
+    name = connection.dialect.name
+    sql = (
+        statement
+        if type(statement) is str
+        else read_text(statement, find_driver_connection(connection))
+    )
+    is_write = judge_write(sql, "mysql" if name in _MYSQL_DIALECTS else name)
+    return False if is_write is False or commits_each_statement(connection) else is_write
+
+
+def commits_each_statement(connection: Connection) -> bool:
+    """Return whether `connection` is in autocommit mode, and has run no BEGIN. SQLAlchemy reports a transaction there too."""
+    driver_connection = find_driver_connection(connection)
+    if driver_connection is None or connection.dialect.driver != "asyncpg":
+        return is_autocommitting(driver_connection)
+    # asyncpg has no such mode; its adapter has.
+    adapter = connection.connection.dbapi_connection
+    return is_autocommitting(adapter) and not driver_connection.is_in_transaction()
+
+
+def has_written_since(connection: Connection, position: int) -> bool:
+    """Return whether the transaction may have written after `position`. Only a blocking connection that is not busy is asked."""
+    driver_connection = find_driver_connection(connection)
+    is_ready = is_uncommitted(driver_connection) or not reports_status(driver_connection)
+    may_ask = is_ready and not connection.dialect.is_async
+    return find_last_write(connection, may_ask=may_ask).position > position
+
+
+def roll_back_driver(connection: Connection) -> None:
+    """Undo the writes of a transaction whose commit is refused. SQLAlchemy sends no ROLLBACK after an exception from `commit`.
+
+    The connection is discarded only if this fails, because that would destroy a SQLite database in memory.
+    """
+    if find_driver_connection(connection) is None:
+        return
+    try:
+        connection.dialect.do_rollback(connection.connection)
+    except BaseException as error:
+        _discard_connection(connection, error)
+        if not isinstance(error, Exception):
+            raise
+        log.debug("the connection of a refused commit is discarded: %r", error)
 
 
 def needs_question(connection: Connection) -> bool:

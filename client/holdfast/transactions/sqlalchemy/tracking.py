@@ -6,6 +6,8 @@ The listeners of this module run in every transaction of the process, so they ma
 from __future__ import annotations
 
 import math
+import sys
+import threading
 import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -14,6 +16,7 @@ from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session
 
 from holdfast.locking.snapshots import find_caller
+from holdfast.runtime.threads import ClientThread
 from holdfast.transactions.sqlalchemy.connections import (
     committed,
     note_error,
@@ -21,6 +24,8 @@ from holdfast.transactions.sqlalchemy.connections import (
 from holdfast.transactions.sqlalchemy.joined_savepoints import note_savepoint
 from holdfast.transactions.sqlalchemy.listeners import (
     SharedListeners,
+    ensure_listener,
+    list_instances,
     listen_at_one_of,
     mutex,
 )
@@ -28,9 +33,12 @@ from holdfast.transactions.sqlalchemy.statements import (
     find_watch,
     watch_statements,
 )
+from holdfast.transactions.uses import has_open_uses
 
 if TYPE_CHECKING:
-    from sqlalchemy.orm import SessionTransaction
+    from collections.abc import Callable
+
+    from sqlalchemy.orm import ORMExecuteState, SessionTransaction
 
 
 type _References[T] = set[weakref.ref[T]]
@@ -66,6 +74,14 @@ _begun: Final[ContextVar[tuple[object, _References[SessionTransaction]]]] = Cont
 )
 """A task or thread, and the outermost transactions that it has begun in this context. A pool's thread serves many contexts."""
 
+_older: Final[weakref.WeakKeyDictionary[SessionTransaction, weakref.ref[object]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The transactions that were open at `start_watching`, each with the caller of that function. Nobody knows who began them."""
+
+_locked_session_listeners: Final[set[Callable[[Session], None]]] = set()
+"""The functions that are told when a session is used under a lock. Their modules depend on this one."""
+
 _session_listeners: Final = SharedListeners(Session)
 
 _first_watched_session: float = math.inf
@@ -80,12 +96,35 @@ def start_watching() -> None:
     with mutex.get():
         if _first_watched_session == math.inf:
             _add_listeners()
+            _session_listeners.add("after_attach", _note_object)
             next_session = Session().hash_key
             if next_session > _FIRST_SESSION:
-                _session_listeners.extend_to_existing()
+                _include_older_sessions()
             # This one reaches an older session only at its next use, because that session may be running a listener of its own.
             _session_listeners.add("after_commit", _note_commit)
             _first_watched_session = next_session
+
+
+def report_locked_sessions(listener: Callable[[Session], None]) -> None:
+    """Call `listener` when a session begins a transaction or gets an object under a lock."""
+    _locked_session_listeners.add(listener)
+
+
+def _include_older_sessions() -> None:
+    """Find the sessions that are older than the listeners, as in a program that imports SQLAlchemy after making its client."""
+    caller = find_caller()
+    is_alone = all(
+        each is caller or isinstance(each, ClientThread) for each in threading.enumerate()
+    )
+    for session in list_instances(Session):
+        if not hasattr(session, "hash_key"):  # another thread is still creating it
+            continue
+        _session_listeners.extend_to(session)
+        if (transaction := session.get_transaction()) is None or is_tracked(transaction):
+            continue
+        _older[transaction] = weakref.ref(caller)
+        if is_alone:
+            _add_reference(_find_own_transactions(), transaction)
 
 
 def _add_listeners() -> None:
@@ -106,6 +145,13 @@ def _note_transaction(session: Session, transaction: SessionTransaction) -> None
         _session_listeners.extend_to(session)
         _add_reference(_tracked, transaction)
         _add_reference(_find_own_transactions(), transaction)
+        _note_object(session)
+
+
+def _note_object(session: Session, *_: object) -> None:
+    if has_open_uses():
+        for listener in _locked_session_listeners:
+            listener(session)
 
 
 def _note_use(session: Session, *_: object) -> None:
@@ -140,6 +186,61 @@ def list_own_sessions() -> list[Session]:
     return [each.session for each in begun if each.session.get_transaction() is each]
 
 
+def list_possibly_own_transactions() -> list[SessionTransaction]:
+    """Return the transactions that this task or thread has begun, or has found open when it started the watching."""
+    found = _list_alive(_find_own_transactions())
+    if _older:
+        caller = find_caller()
+        found += [
+            each for each, finder in _older.items() if finder() is caller and each not in found
+        ]
+    return [each for each in found if _is_open(each)]
+
+
+def _is_open(transaction: SessionTransaction) -> bool:
+    return transaction.session.get_transaction() is transaction
+
+
+def find_session_transaction(connection: Connection) -> SessionTransaction | None:
+    """Return the open transaction of the session that has last used `connection` in its present transaction, or None."""
+    users = _list_users(connection)
+    if users or not _older:
+        return users[-1] if users else None
+    for each in _older:
+        # `connections` is new in SQLAlchemy 2.1.
+        if _is_open(each) and connection in getattr(each, "connections", ()):
+            _add_reference(_connections.setdefault(each.session, set()), connection)
+            _add_user(connection, each)
+            return each
+    return None
+
+
+def _list_users(connection: Connection) -> list[SessionTransaction]:
+    users = (each() for each in find_watch(connection, unread_max=sys.maxsize).session_transactions)
+    return [each for each in users if each is not None and _is_open(each)]
+
+
+def _add_user(connection: Connection, transaction: SessionTransaction) -> None:
+    """Make `transaction` the latest user of `connection`. Sessions that share it must tell when they take their turn."""
+    others = [each for each in _list_users(connection) if each is not transaction]
+    users = [*others, transaction]
+    find_watch(connection).session_transactions = [*map(weakref.ref, users)]
+    for each in users if others else ():
+        ensure_listener(each.session, "before_flush", _take_turn, wider=Session)
+        ensure_listener(each.session, "do_orm_execute", _take_turn_to_execute, wider=Session)
+
+
+def _take_turn(session: Session, *_: object) -> None:
+    if (transaction := session.get_transaction()) is not None:
+        for connection in list_open_connections(session):
+            if transaction in _list_users(connection)[:-1]:
+                _add_user(connection, transaction)
+
+
+def _take_turn_to_execute(state: ORMExecuteState) -> None:
+    _take_turn(state.session)
+
+
 def include_session(session: Session) -> None:
     """Give the postponed listeners to a session that the program has named, whose transaction may be older than they are."""
     _session_listeners.extend_to(session)
@@ -163,6 +264,10 @@ def _note_connection(
     _add_reference(_connections.setdefault(session, set()), connection)
     watch = find_watch(connection, may_have_written=connection in list_binds(session))
     if not transaction.nested:
+        if watch.session_transactions:
+            _add_user(connection, transaction)
+        else:
+            watch.session_transactions = [weakref.ref(transaction)]
         watch.session_transaction_id = id(transaction)
         watch.activity_before_session = watch.last_activity
         has_savepoint = (

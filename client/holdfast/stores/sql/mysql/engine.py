@@ -27,6 +27,7 @@ from sqlalchemy import bindparam, create_engine, event, text
 from holdfast.errors import Unsuitable
 from holdfast.runtime.logs import log
 from holdfast.runtime.threads import DaemonThreadPool
+from holdfast.stores.own_engines import mark_own_dialect
 from holdfast.stores.sql.connections import borrowing, driver_errors, engines, pipeline
 from holdfast.stores.sql.mysql import options as mysql_options
 from holdfast.stores.store_address import ASSUME_SAFE_ENGINE_OPTION
@@ -112,6 +113,7 @@ def open_mysql(
         pool_reset_on_return=None,
         **options,
     )
+    mark_own_dialect(engine.dialect)
     idle = math.ceil(idle_seconds)
     timeouts = {"lock": math.ceil(lock_seconds), "idle": idle, "pooled": POOLED_SECONDS_MAX}
     defaults = {"connect_timeout": connect_seconds, "program_name": engines.APPLICATION_NAME}

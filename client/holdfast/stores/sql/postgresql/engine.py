@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import create_engine, event
 
+from holdfast.stores.own_engines import mark_own_dialect
 from holdfast.stores.sql.connections import driver_errors
 from holdfast.stores.sql.connections.engines import APPLICATION_NAME
 
@@ -63,6 +64,7 @@ def open_postgres(
         pool_use_lifo=True,
         **options,
     )
+    mark_own_dialect(engine.dialect)
     if engine.driver == "psycopg":
         from holdfast.stores.sql.postgresql import whole_requests  # lazy: it imports psycopg
 

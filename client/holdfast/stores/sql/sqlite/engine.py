@@ -25,6 +25,7 @@ from holdfast.fencing.statements import require_sqlite_version
 from holdfast.runtime import forks
 from holdfast.runtime.native_threads import Caller, call_in_place
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
+from holdfast.stores.own_engines import mark_own_dialect
 from holdfast.stores.sql.connections import driver_errors, pipeline
 from holdfast.stores.sql.connections.borrowing import choose_caller, open_detached
 from holdfast.stores.sql.connections.engines import PLACE, READ_ONLY_OPTION
@@ -74,6 +75,7 @@ def open_sqlite(
         hide_parameters=True,
         **options,
     )
+    mark_own_dialect(engine.dialect)
     require_sqlite_version(engine.dialect.loaded_dbapi)
     pool.track_connections(engine, file)
     event.listen(engine, "connect", partial(call_driver, _set_sqlite_pragmas, lock_ms))
