@@ -157,13 +157,15 @@ class LockLost(HoldfastError):
 
     An asynchronous block was cancelled, unless only its release revealed the loss; a blocking one kept running. Make no
     further changes, and rely on fencing for writes in flight. Deliver the message again: its work may be unfinished, and
-    the next holder may have another message.
+    the next holder may have another message. But if `is_committed` is true, do not repeat the work.
 
     Attributes:
         keys: The keys that were held.
         token: The token of the lost hold.
         reason: A description of the cause.
         code: The machine-readable cause.
+        is_committed: Whether a Django transaction has committed after the loss. Its rows are stored, and its `on_commit`
+            callbacks have run, so a retry would repeat them. False does not rule out other effects, such as earlier commits.
     """
 
     def __init__(
@@ -174,12 +176,14 @@ class LockLost(HoldfastError):
         token: int = 0,
         reason: str = "",
         code: LossCode = LossCode.SESSION_ENDED,
+        is_committed: bool = False,
     ) -> None:
         super().__init__(message)
         self.keys: tuple[str, ...] = keys
         self.token: int = token
         self.reason: str = reason
         self.code: LossCode = code
+        self.is_committed: bool = is_committed
 
 
 class NotEnoughTime(HoldfastError):

@@ -7,7 +7,7 @@ caller cannot know which of its changes took effect.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
@@ -126,6 +126,8 @@ class KeptState:
     """After the commit, the result of `once` and its retention in milliseconds, which the end of the hold stores."""
     blocks: dict[object, TransactionBlock] = field(default_factory=dict)
     """The users that pass the hold on to their transactions when they leave."""
+    late_commit: str | None = None
+    """The message about a transaction that has committed after the hold's loss, which every later `LockLost` repeats."""
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -270,6 +272,9 @@ class ClientHold(Handover):
         "users",
         "watches",
     )
+
+    declared_losses: ClassVar[int] = 0
+    """A number that changes whenever a session of this process has declared a lock lost."""
 
     response: GrantResponse
     """The cluster's grant. It is set before the state is `granted`, as are `token`, `grant` and the options."""
@@ -557,7 +562,9 @@ class ClientHold(Handover):
         if self.state == "lost":
             return False
         self._loss = code, reason
-        return self.revoke()
+        was_held = self.revoke()
+        ClientHold.declared_losses += 1
+        return was_held
 
     def lose_at_release(self, code: LossCode, reason: str) -> None:
         """Mark a released lock as lost for `reason`, because the response to its release shows that it had ended before."""
@@ -627,7 +634,11 @@ class ClientHold(Handover):
         keys, (code, reason) = self.response.keys, loss
         when = "before its body began" if self.outcome == "unused" else "while its body ran"
         message = f"{describe_keys(keys)} was lost {when}: {reason}"
-        return LockLost(message, keys=keys, token=self.token, reason=reason, code=code)
+        error = LockLost(message, keys=keys, token=self.token, reason=reason, code=code)
+        for each in self.list_with_lenders():
+            if each.kept is not None and each.kept.late_commit is not None:
+                error.args, error.is_committed = (each.kept.late_commit,), True
+        return error
 
     def raise_if_lost(self) -> None:
         """Raise `LockLost` if the hold is lost."""

@@ -12,8 +12,8 @@ is how long it keeps a commit callback:
 nothing but Django may keep a callback alive. If something else does, such as a traceback, the drop shows late, on any thread.
 
 Detecting a `TestCase`, disabled autocommit or an `async_to_sync` caller relies on undocumented attributes. If such an
-attribute is missing, `once` falls back to waiting for the commit, or omits a warning. `_EndWatch` reads the connection's list of
-savepoints, and `_ListedCallback` that of callbacks.
+attribute is missing, `once` falls back to waiting for the commit, or omits a warning. `_ListedCallback` reads the connection's
+list of callbacks. `django_commits.py`, which follows the transactions of locks, also changes that list.
 
 Mistakes to avoid:
 * Keeping a strong reference to a commit callback. Its drop is the only sign of a rollback, so the lock would stay held.
@@ -39,6 +39,7 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from holdfast.stores.sqlite_paths import find_sqlite_file
+from holdfast.transactions.django_commits import CommitWatch, has_lost_transaction
 from holdfast.transactions.statements import (
     FAILED_STATEMENT_MESSAGE,
     NO_WRITE,
@@ -55,7 +56,7 @@ from holdfast.transactions.statements import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from holdfast.transactions.statements import TransactionObserver
+    from holdfast.transactions.statements import LockObserver, TransactionObserver
 
 _failure_markers: Final[weakref.WeakValueDictionary[int, _FailureMarker]] = (
     weakref.WeakValueDictionary()
@@ -69,7 +70,7 @@ class _ListedCallback:
     def __init__(self, connection: Any, method: Callable[[], object]) -> None:
         """Have Django call `method` when the open transaction commits."""
         self._connection = connection
-        # A savepoint's rollback drops only the newest callbacks, so the index stays valid unless a library reorders them.
+        # A savepoint's rollback drops only the newest callbacks, so the index moves only if an entry is put before it.
         self._index = len(connection.run_on_commit)
         self._method = weakref.WeakMethod(method)
         connection.on_commit(method)
@@ -79,7 +80,11 @@ class _ListedCallback:
         entries, method = self._connection.run_on_commit, self._method()
         if self._index < len(entries) and method in entries[self._index]:
             return True
-        return any(method in each for each in entries)
+        for index, entry in enumerate(entries):
+            if method in entry:
+                self._index = index
+                return True
+        return False
 
 
 class _FailureMarker:
@@ -131,43 +136,6 @@ class _CommitCallbacks:
         on_drop()
 
 
-class _EndWatch:
-    """Reports the end of a whole transaction. When a savepoint's rollback drops its commit callback, it adds a new one."""
-
-    def __init__(self, connection: Any, observer: TransactionObserver) -> None:
-        self._connection = connection
-        self._observer = observer
-        self._thread = threading.get_ident()
-        self._callbacks = _CommitCallbacks(connection)
-        self._add_callback()
-
-    def _add_callback(self) -> None:
-        self._savepoints = set(self._connection.savepoint_ids)
-        self._callbacks.add(WaitingObserver(self._observer), on_drop=self._follow_drop)
-
-    def _follow_drop(self) -> None:
-        if threading.get_ident() != self._thread:
-            return  # this is the garbage collector, which must not wait
-        connection = self._connection
-        has_left_savepoint = not self._savepoints.issubset(connection.savepoint_ids)
-        if connection.in_atomic_block and has_left_savepoint:
-            self._add_callback()
-            return
-        if not connection.autocommit:  # Django turns it on again before the callbacks of a commit
-            self._observer.discard()
-        self._observer.end()
-
-    def has_ended(self) -> bool:
-        """Return whether the transaction is over. The observer's reference to this method keeps the watch alive."""
-        connection = self._connection
-        if _has_lost_transaction(connection):
-            self._observer.discard()  # Django may drop the callback only much later
-            return True
-        if connection.in_atomic_block and threading.get_ident() == self._thread:
-            return not self._callbacks.is_listed  # the block may be that of a later transaction
-        return bool(connection.autocommit and not connection.in_atomic_block)
-
-
 class DjangoTransaction:
     """The open transaction of one database alias in the calling thread."""
 
@@ -196,7 +164,7 @@ class DjangoTransaction:
 
     def describe_failure(self) -> str | None:
         """Return why the transaction can store nothing more, with the remedy, or None if nothing shows that."""
-        if self.owner.needs_rollback or _has_lost_transaction(self.owner):
+        if self.owner.needs_rollback or has_lost_transaction(self.owner):
             return "its atomic() block could only roll back when the call returned; leave that block before the call"
         is_failed = is_aborted(self.owner.connection) or _is_marked_as_failed(self.owner)
         return FAILED_STATEMENT_MESSAGE if is_failed else None
@@ -210,9 +178,10 @@ class DjangoTransaction:
         wrapper.observe(observer)
         return self._has_ended
 
-    def observe_end(self, observer: TransactionObserver) -> Callable[[], bool]:
-        """Tell `observer` when the outermost `atomic` block ends. Return a poll for that end, which `observer` must keep."""
-        return _EndWatch(self.owner, observer).has_ended
+    def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
+        """Tell `observer` when the outermost `atomic` block ends. Return a poll for that end."""
+        watch = CommitWatch.find(self.owner) or CommitWatch(self.owner)
+        return watch.observe(observer)
 
     def _find_observing_wrapper(self) -> _WatchingWrapper | None:
         """Return the wrapper that the earlier observers of this transaction share, if there are any."""
@@ -223,7 +192,7 @@ class DjangoTransaction:
 
     def _has_ended(self) -> bool:
         owner = self.owner
-        return _has_lost_transaction(owner) or bool(owner.autocommit and not owner.in_atomic_block)
+        return has_lost_transaction(owner) or bool(owner.autocommit and not owner.in_atomic_block)
 
     @contextlib.contextmanager
     def watch_writes(self) -> Iterator[Callable[[], bool]]:
@@ -275,21 +244,12 @@ class _WatchingWrapper:
         if self._watch.last_write != NO_WRITE:
             return True
         driver_connection = self._connection.connection
-        ask = None if driver_connection is None else self._ask_postgresql
+        ask = (
+            None
+            if driver_connection is None
+            else functools.partial(ask_postgresql, self._connection)
+        )
         return self._watch.find_last_write(driver_connection, ask) != NO_WRITE
-
-    def _ask_postgresql(self) -> bool:
-        """Ask whether the transaction has written. One that was already aborted, or whose connection is lost, counts as such."""
-        connection = self._connection
-        with connection.wrap_database_errors:
-            try:
-                if _has_server_hung_up(connection.connection):
-                    return True
-                return has_postgresql_written(functools.partial(fetch_rows, connection.connection))
-            except connection.Database.Error as error:
-                if has_aborted_transaction(error):
-                    raise
-                return True
 
     def observe(self, observer: TransactionObserver) -> None:
         """Tell `observer` of the transaction's commit or rollback. An earlier failure that still stands counts as a rollback."""
@@ -325,7 +285,8 @@ class _WatchingWrapper:
         return result
 
 
-def _list_connections() -> Sequence[Any]:
+def list_connections() -> Sequence[Any]:
+    """Return the connections that the calling thread has used."""
     if not settings.configured:
         return []
     # `once` does not require the `django` extra, so the program's version may be older than that allows.
@@ -334,7 +295,7 @@ def _list_connections() -> Sequence[Any]:
 
 def list_open() -> list[DjangoTransaction]:
     """Return the calling thread's open transactions."""
-    return [DjangoTransaction(each) for each in _list_connections() if _is_in_transaction(each)]
+    return [DjangoTransaction(each) for each in list_connections() if is_in_transaction(each)]
 
 
 def is_configured() -> bool:
@@ -344,16 +305,18 @@ def is_configured() -> bool:
 
 def is_in_atomic_block() -> bool:
     """Return whether the calling thread is inside `atomic`, which may be that of a `TestCase`."""
-    return any(each.in_atomic_block for each in _list_connections())
+    return any(each.in_atomic_block for each in list_connections())
 
 
 def find_obstacle() -> str | None:
     """Return why the end of an open transaction, or of the default database's next one, cannot be observed, or None."""
-    transactions = list_open()
+    for each in list_connections():
+        if not (each.autocommit or _is_in_committing_block(each)) and is_in_transaction(each):
+            return DjangoTransaction(each).obstacle
+    if connections.settings[DEFAULT_DB_ALIAS]["AUTOCOMMIT"]:
+        return None
     default = connections[DEFAULT_DB_ALIAS]
-    if default.connection is None and not default.settings_dict["AUTOCOMMIT"]:
-        transactions.append(DjangoTransaction(default))
-    return next((each.obstacle for each in transactions if each.obstacle), None)
+    return DjangoTransaction(default).obstacle if default.connection is None else None
 
 
 def watch_writes() -> list[contextlib.AbstractContextManager[Callable[[], bool]]]:
@@ -372,7 +335,8 @@ async def is_awaited_in_transaction() -> bool:
         return False
 
 
-def _is_in_transaction(connection: Any) -> bool:
+def is_in_transaction(connection: Any) -> bool:
+    """Return whether `connection` has an open transaction that may commit."""
     if _has_failed_to_restore_autocommit(connection):
         return False
     if not connection.in_atomic_block:
@@ -380,6 +344,19 @@ def _is_in_transaction(connection: Any) -> bool:
         return is_connected and not connection.autocommit
     is_in_test_case = "django.test" in sys.modules and _is_in_test_case(connection)
     return not is_in_test_case  # whose transaction never commits
+
+
+def ask_postgresql(connection: Any) -> bool:
+    """Ask whether the transaction has written. One that was already aborted, or whose connection is lost, counts as such."""
+    with connection.wrap_database_errors:
+        try:
+            if _has_server_hung_up(connection.connection):
+                return True
+            return has_postgresql_written(functools.partial(fetch_rows, connection.connection))
+        except connection.Database.Error as error:
+            if has_aborted_transaction(error):
+                raise
+            return True
 
 
 def _has_server_hung_up(driver_connection: Any) -> bool:
@@ -390,21 +367,6 @@ def _has_server_hung_up(driver_connection: Any) -> bool:
     with selectors.DefaultSelector() as selector:
         selector.register(driver_connection.fileno(), selectors.EVENT_READ)
         return bool(selector.select(0))
-
-
-def _has_lost_transaction(connection: Any) -> bool:
-    """Return whether the connection has closed before Django finished its transaction. Safe from any thread.
-
-    If COMMIT meets a connection that PyMySQL or psycopg2 knows to be lost, Django neither rolls back nor closes it.
-    """
-    driver_connection = connection.connection
-    is_closed = (
-        driver_connection is None
-        or connection.closed_in_transaction
-        or getattr(driver_connection, "closed", False)  # psycopg
-        or not getattr(driver_connection, "open", True)  # MySQL
-    )
-    return bool(is_closed and not connection.autocommit)
 
 
 def _is_in_committing_block(connection: Any) -> bool:
@@ -419,7 +381,7 @@ def _has_failed_to_restore_autocommit(connection: Any) -> bool:
     """
     return (
         not _is_in_committing_block(connection)
-        and _has_lost_transaction(connection)
+        and has_lost_transaction(connection)
         and bool(connection.settings_dict["AUTOCOMMIT"])
     )
 

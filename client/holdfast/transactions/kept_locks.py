@@ -104,6 +104,10 @@ class _KeptLock:
         message = f"{describe_keys(keys)} was lost before its transaction committed: {reason}"
         return LockLost(message, keys=keys, token=hold.token, reason=reason, code=code)
 
+    def note_commit_after_loss(self, message: str) -> None:
+        if (kept := self._hold.kept) is not None:
+            kept.late_commit = message
+
     def discard(self, _cause: str | None = None, /) -> None:
         _note_rollback(self._hold, self._use)
 

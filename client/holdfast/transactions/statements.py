@@ -148,6 +148,9 @@ class LockObserver(TransactionObserver, Protocol):
     def find_loss_error(self) -> LockLost | None:
         """Return the error that must keep the transaction from committing, or None if the lock is not known to be lost."""
 
+    def note_commit_after_loss(self, message: str) -> None:
+        """Record that the transaction has committed despite that error, so that the lock's later errors say so with `message`."""
+
     def is_work_committed(self) -> bool:
         """Return whether the lock's block has committed an earlier transaction, and no exception has struck since."""
 
@@ -355,6 +358,12 @@ def read_text(statement: Any, connection: object) -> str:
         except Exception as error:  # noqa: BLE001 - the driver reports it to the application
             return f"<unreadable statement: {type(error).__name__}>"
     return f"<unreadable {type(statement).__name__}>"
+
+
+def is_control_statement(sql: str) -> bool:
+    """Return whether a statement does nothing but set or release a savepoint, or roll back."""
+    parts = [each for each in strip_quotes(sql).split(";") if each.strip()]
+    return bool(parts) and all(map(_CONTROL.match, parts))
 
 
 def strip_quotes(sql: str) -> str:
