@@ -7,12 +7,10 @@ import signal
 import sys
 import threading
 import types
-import unittest
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from django import test as django_test
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import ManagementUtility, call_command
 from django.core.management.base import BaseCommand, CommandError
@@ -237,7 +235,7 @@ def test_declined_key_fails_the_command(locks: Locks, when_held: str) -> None:
 @pytest.mark.parametrize("uses_super", [True, False])
 @pytest.mark.parametrize("fails", [True, False])
 def test_transaction_of_another_base_class_commits_before_the_lock_is_released(
-    locks: Locks, caplog: pytest.LogCaptureFixture, order: int, uses_super: bool, fails: bool
+    locks: Locks, order: int, uses_super: bool, fails: bool
 ) -> None:
     held = []
 
@@ -257,7 +255,6 @@ def test_transaction_of_another_base_class_commits_before_the_lock_is_released(
     )
     assert held == [True]
     assert locks.decode_last_hold(KEY) == ((True, "half") if fails else (False, None))
-    assert "atomic()" not in caplog.text
 
 
 @pytest.mark.parametrize("status", [0, 3])
@@ -267,23 +264,6 @@ def test_lock_release_records_a_failure_only_if_the_command_exits_with_nonzero_s
     with pytest.raises(SystemExit):
         call_command(command(lambda *_, **__: sys.exit(status)))
     assert locks.decode_last_hold(KEY) == (status != 0, None)
-
-
-def test_warning_is_logged_when_the_callers_transaction_outlives_the_commands_lock(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    with transaction.atomic():
-        call_command(command(lambda *_, **__: None))
-    assert "move atomic() into the command" in caplog.text
-
-
-def test_command_in_a_django_test_case_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    class Report(django_test.TestCase):
-        def runTest(self) -> None:
-            call_command(command(lambda *_, **__: None))
-
-    result = unittest.TestSuite([Report()]).run(unittest.TestResult())
-    assert (result.testsRun, result.wasSuccessful(), caplog.messages) == (1, True, [])
 
 
 def test_override_of_execute_that_returns_a_coroutine_is_rejected() -> None:

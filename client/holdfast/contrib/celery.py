@@ -178,6 +178,10 @@ def _choose_backoff(requeues: int) -> int:
     )
 
 
+def _is_loss_after_commit(error: object) -> bool:
+    return isinstance(error, holdfast.LockLost) and error.is_committed
+
+
 class _LockingTask(_Task):
     """The lock options and the requeueing that `LockedTask` and `OnceTask` share."""
 
@@ -231,6 +235,15 @@ class _LockingTask(_Task):
         is_last = getattr(following, "__func__", None) is Task.__call__
         return self.run(*args, **kwargs) if is_last else following(*args, **kwargs)
 
+    def retry(
+        self, args: Any = None, kwargs: Any = None, exc: Any = None, *more: Any, **options: Any
+    ) -> Any:
+        """Retry like `Task.retry`. If the cause is a `LockLost` whose rows were committed, raise it instead of repeating them."""
+        cause: Any = sys.exception() if exc is None else exc
+        if _is_loss_after_commit(cause):
+            raise cause
+        return super().retry(args, kwargs, exc, *more, **options)
+
     @functools.cached_property
     def _models(self) -> TaskModels:
         templates = (self.lock, getattr(self, "once", None))
@@ -257,6 +270,7 @@ class _LockingTask(_Task):
             self._has_message()
             and isinstance(error, _TRANSIENT_ERRORS)
             and not isinstance(error, _FINAL_ERRORS)
+            and not _is_loss_after_commit(error)
         )
 
     def _queue_for_topic_routing_key(self) -> str | None:
@@ -381,8 +395,8 @@ class LockedTask(_LockingTask):
     """The base of a task that runs under a lock. Its attributes are options of `@app.task(base=LockedTask, ...)`.
 
     Other base classes may come before or after it. The lock is acquired before the task's function starts, and is released after
-    the `__call__` of every base class has returned. That is before `on_success`, `after_return` and `task_postrun`, so a task
-    whose session commits there needs `lock_transaction`.
+    the `__call__` of every base class has returned. If the task has written in a transaction that is still open, as one that
+    commits in `on_success`, `after_return` or `task_postrun`, the lock lasts until that transaction ends.
     """
 
     lock_when_held: Literal["retry", "ignore"] = "retry"
@@ -391,7 +405,7 @@ class LockedTask(_LockingTask):
     A message whose holder may be an earlier run of that message is always requeued.
     """
     lock_transaction: object = None
-    """Keeps the lock until a transaction ends, like a lock's `transaction`: a scoped session, its getter, or True for Django."""
+    """The lock's `transaction`: False to end it with the task; or a scoped session, its getter, or True for Django."""
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:

@@ -10,7 +10,9 @@ A command uses the same store as `get_client`. `handle` never runs without the l
 lost, the command is interrupted (`KeyboardInterrupt` in the main thread, which rolls back its transactions) and ends with an
 error. Only a fencing token check at the resource can reject writes that the command has already sent.
 
-Exit codes: 0 already done, 1 held, in doubt or declined, 2 refused, 69 unreachable, 75 lost.
+If `call_command` runs inside `atomic()`, and the command writes, the lock lasts until that transaction ends.
+
+Exit codes: 0 already done, 1 held, in doubt, declined, or committed after a loss, 2 refused, 69 unreachable, 75 lost.
 """
 
 from __future__ import annotations
@@ -37,7 +39,6 @@ from holdfast.locking.flows import refuse_unstarted_work
 from holdfast.runtime import exit_codes
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.forks import ProcessLocal
-from holdfast.runtime.logs import log
 from holdfast.transactions.django import list_open
 
 if TYPE_CHECKING:
@@ -80,6 +81,8 @@ class LockedCommand(BaseCommand):
     """Seconds after which a run that hangs loses the lock; None: never."""
     lock_when_held: Literal["fail", "skip"] = "fail"
     """The reaction to a held lock: `fail` raises `CommandError` (exit code 1), `skip` prints a notice and exits with 0."""
+    lock_transaction: bool | None = None
+    """The lock's `transaction`. False ends the lock with the command, even if it has written in the caller's transaction."""
 
     grant: BlockingGrant
     """The grant of this run. Pass its `fence` to the systems that the command writes to. Set while `handle` runs."""
@@ -138,7 +141,9 @@ class LockedCommand(BaseCommand):
         except holdfast.LockLost as error:
             if not hasattr(self, "grant") or error.token != self.grant.token:
                 raise  # a different lock, acquired by the command itself
-            raise CommandError(str(error), returncode=exit_codes.LOST) from error
+            # A scheduler takes the code of a loss as a request to run the command again.
+            code = exit_codes.CONFLICT if error.is_committed else exit_codes.LOST
+            raise CommandError(str(error), returncode=code) from error
         finally:
             self._lock_stack, self._is_locked = outer
 
@@ -188,12 +193,13 @@ class LockedCommand(BaseCommand):
             raise ImproperlyConfigured(
                 "settings.HOLDFAST_ADDRESS is empty; give it the store's address, or remove it to use the default database"
             )
-        lock = stack.enter_context(connect_to_store(*read_store_settings())).lock(
+        lock = stack.enter_context(self._choose_client()).lock(
             key,
             wait=self.lock_wait,
             ttl=self.lock_ttl,
             max_hold=self.lock_max_hold,
             on_lost=interrupter.on_lost,
+            transaction=self.lock_transaction,
         )
         try:
             self.grant = stack.enter_context(lock)
@@ -213,25 +219,19 @@ class LockedCommand(BaseCommand):
             is_usage_error &= not isinstance(error, holdfast.LimitReached)
             code = exit_codes.USAGE if is_usage_error else exit_codes.UNREACHABLE
             raise CommandError(str(error), returncode=code) from error
-        stack.callback(_warn_of_open_transactions, type(self).__module__)
         stack.enter_context(interrupter.allow_interrupt())
         return True
+
+    def _choose_client(self) -> holdfast.Client:
+        """Return a client for this run alone, unless the caller's transaction may keep the lock and need it renewed."""
+        if self.lock_transaction is not False and list_open():
+            return PROJECT_CLIENT
+        return connect_to_store(*read_store_settings())
 
     def _write_stderr(self, message: str, options: dict[str, Any]) -> None:
         """Write to standard error, honouring the `stderr` option of `call_command`, which Django has not applied yet."""
         stderr = options.get("stderr")
         (self.stderr if stderr is None else OutputWrapper(stderr)).write(message)
-
-
-def _warn_of_open_transactions(command: str) -> None:
-    """Log a warning for each open `atomic` block, except that of Django's `TestCase`."""
-    for connection in (each.owner for each in list_open()):
-        if connection.in_atomic_block:
-            log.warning(
-                "%s releases its lock before the transaction on database %r commits; move atomic() into the command",
-                command,
-                connection.alias,
-            )
 
 
 class _LockLossInterrupter:
