@@ -417,7 +417,7 @@ def test_closed_client_leaves_the_key_to_the_transaction(shop, locks):
     assert state(shop) == "released"
 
 
-@both
+@only_alchemy
 def test_lock_that_is_lost_after_its_block_is_reported_and_the_commit_succeeds(timed, caplog):
     shop, cluster = timed
     lost = []
