@@ -71,6 +71,8 @@ class _UseWrapper:
         # A lock that is left to run out ends no use.
         self._uses: weakref.WeakSet[WatchedUse] = weakref.WeakSet()
         self._is_busy = False
+        self._has_acquire = False
+        """Whether reads matter: once it is lost, a use without a block covers only the transactions that have met it."""
 
     @classmethod
     def install(cls, connection: Any) -> _UseWrapper:
@@ -87,6 +89,7 @@ class _UseWrapper:
         """Stay installed until `use` has ended."""
         if use not in self._uses:
             self._uses.add(use)
+            self._has_acquire |= not use.is_block
             use.call_after_end(self._forget)
 
     def _forget(self, use: WatchedUse) -> None:
@@ -113,7 +116,7 @@ class _UseWrapper:
         """Let the transaction keep the open uses if `sql` may write. This precedes the statement, which a lost lock must stop."""
         connection = self._connection
         is_write = judge_write(read_text(sql, connection.connection), connection.vendor)
-        if is_write is False:
+        if is_write is False and not self._has_acquire:
             return
         if not connection.settings_dict["AUTOCOMMIT"] and self._has_obstacle(is_write=is_write):
             return
@@ -122,9 +125,11 @@ class _UseWrapper:
             if not is_in_transaction(connection):
                 return
             watch = CommitWatch(connection)
+        watch.uses.note_statement()
+        if is_write is False:
+            return
         changes = count_changes(connection.connection)
         confirm = None if is_write else functools.partial(self._has_written, changes)
-        watch.uses.note_statement()
         watch.uses.note_write(functools.partial(DjangoTransaction, connection), confirm)
         watch.raise_if_lost()
 

@@ -63,7 +63,7 @@ class WatchedUse:
         self.keys: Final = keys
         self.options: LockOptions = options
         self._has_ended = True
-        self._is_block = True
+        self.is_block: bool = True
         self._client: Any = None
         self._checks: list[Callable[[], object]] = []
         self._cleanups: list[Callable[[WatchedUse], object]] = []
@@ -73,7 +73,7 @@ class WatchedUse:
         """Begin the use of `user`, which has just entered `hold`, and list it for the code that runs under it."""
         self.hold, self.caller, self.is_async = hold, caller, is_async
         self.granted_at = next_position()
-        self._is_block, self._client = is_block(user), hold.client
+        self.is_block, self._client = is_block(user), hold.client
         self._has_ended = False
         hold.watches[user] = self
         _newest.set(_link(self, _newest.get()))
@@ -88,7 +88,7 @@ class WatchedUse:
     @property
     def covers_new_transactions(self) -> bool:
         """Whether a transaction that meets this use only now runs under it."""
-        return self.is_open and (self._is_block or self.hold.find_loss() is None)
+        return self.is_open and (self.is_block or self.hold.find_loss() is None)
 
     def is_acquirer_here(self) -> bool:
         """Return whether the current task or thread is the one that has asked for the lock."""
