@@ -16,6 +16,7 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
+from django.conf import settings
 from django.db.backends.signals import connection_created
 
 from holdfast.errors import Unsuitable
@@ -23,7 +24,6 @@ from holdfast.transactions.django import (
     DjangoTransaction,
     ask_postgresql,
     find_obstacle,
-    is_configured,
     is_in_transaction,
     list_connections,
 )
@@ -41,7 +41,7 @@ _REMEDY: Final = "or pass transaction=False, and commit before the lock's block 
 
 def check_acquire() -> None:
     """Raise `Unsuitable` if the calling thread is in a transaction whose end cannot be observed."""
-    if is_configured() and (obstacle := find_obstacle()) is not None:
+    if settings.configured and (obstacle := find_obstacle()) is not None:
         raise Unsuitable(
             f"the lock was not requested, because it could not last until the commit: {obstacle}, {_REMEDY}"
         )
