@@ -70,10 +70,10 @@ def test_sqlalchemy_port_loses_a_deposit_only_without_a_remedy(
 
 @pytest.mark.parametrize(
     ("edits", "balances"),
-    [((), [TOTAL]), (((", transaction=True", ""),), AMOUNTS)],
-    ids=["unchanged", "no_transaction"],
+    [((), [TOTAL]), (((", transaction=True", ", transaction=False"),), AMOUNTS)],
+    ids=["unchanged", "option_false"],
 )
-def test_django_port_loses_a_deposit_only_without_transaction(
+def test_django_port_loses_a_deposit_only_with_the_option_false(
     postgres_url: str, tmp_path: Path, edits, balances
 ) -> None:
     (tmp_path / "settings.py").write_text(build_database_settings(postgres_url))

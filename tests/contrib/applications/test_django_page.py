@@ -47,7 +47,7 @@ LOAD_BEFORE_THE_LOCK = {
     "super().update(request, *args, **kwargs)": "super().perform_update(serializer)",
     "return super().get_object(request, object_id, from_field)": "return account",
 }
-RELEASE_BEFORE_THE_COMMIT = {", transaction=True": ""}
+RELEASE_BEFORE_THE_COMMIT = {", transaction=True": ", transaction=False"}
 LOSE_THE_LOCK = {
     "transaction=True):\n        yield\n": """transaction=True, ttl=1) as grant:
         yield
