@@ -1,14 +1,11 @@
-"""Tests of how Holdfast detects whether an application's transaction has written, or reads from an old snapshot."""
+"""Tests of how Holdfast detects whether an application's transaction has written."""
 
 from __future__ import annotations
 
-import asyncio
 import subprocess
 import sys
 from contextlib import nullcontext, suppress
 
-import psycopg
-import pymysql
 import pytest
 import sqlalchemy
 from django.db import connections
@@ -27,12 +24,9 @@ from .test_transactions import (
     INSERT,
     KEY,
     AlchemyDatabase,
-    DjangoDatabase,
     both,
     only_alchemy,
     open_shop,
-    rolled_back,
-    warnings_in,
 )
 
 READ = "SELECT * FROM orders"
@@ -327,189 +321,3 @@ def test_handler_adds_few_calls_to_unrelated_transactions():
     output = subprocess.check_output([sys.executable, "-c", COUNT_CALLS], text=True)  # noqa: S603 - this Python
     of_session, of_connection = map(float, output.split())
     assert (of_session < 68, of_connection < 13) == (True, True), output
-
-
-# -- snapshots
-
-
-def set_level(shop, level):
-    """Configure the isolation level as a program would, before its connection opens."""
-    database = shop.database
-    database.disconnect()
-    if isinstance(database, AlchemyDatabase):
-        database.engine.dispose()
-        database.engine = sqlalchemy.create_engine(database.engine.url, isolation_level=level)
-        database.session.configure(bind=database.engine)
-        return
-    del connections[database.alias]
-    settings = connections.settings[database.alias]
-    on_postgresql = {"READ COMMITTED": 2, "REPEATABLE READ": 3, "SERIALIZABLE": 4}
-    is_mysql = settings["ENGINE"].endswith("mysql")
-    settings["OPTIONS"] = {"isolation_level": level if is_mysql else on_postgresql[level]}
-
-
-def count_warnings(caplog):
-    found = sum("READ COMMITTED" in each for each in warnings_in(caplog))
-    caplog.clear()
-    return found
-
-
-def enter_lock(hf, _):
-    with hf.lock("k"):
-        pass
-
-
-WAYS = {
-    "lock": enter_lock,
-    "locked": lambda hf, _: hf.locked("k")(lambda: None)(),
-    "acquire_lock": lambda hf, _: hf.acquire_lock("k") and hf.release_lock("k"),
-    "once": lambda hf, options: hf.once("once", **options)(lambda: None)(),
-    "payment": lambda hf, options: define_payment(hf, bool, **options)("paid"),
-    "settle": lambda hf, options: hf.settle(define_payment(hf, bool, **options), "unknown"),
-    "reconcile": lambda hf, options: hf.reconcile(
-        define_payment(hf, bool, lambda order: PAID, **options), older_than=0
-    ),
-}
-
-
-@only_alchemy
-@pytest.mark.parametrize("database", MYSQL)
-def test_each_way_to_lock_warns_once_of_a_snapshot_from_before_the_grant(shop, locks, caplog):
-    set_level(shop, "REPEATABLE READ")
-    with pytest.raises(ZeroDivisionError):
-        define_payment(shop.hf, lambda: 1 / 0)("unbooked")
-    counts = {}
-    for name, way in WAYS.items():
-        with locks.client() as hf, shop.database.begin():
-            shop.database.execute(READ)
-            way(hf, shop.database.options)
-            counts[name] = [count_warnings(caplog)]
-            enter_lock(hf, None)
-            counts[name].append(count_warnings(caplog))
-    assert counts == {name: [1, 0] for name in WAYS}
-
-
-@only_alchemy
-@pytest.mark.parametrize("database", MYSQL)
-def test_no_warning_without_a_snapshot_from_before_the_grant(shop, caplog):
-    set_level(shop, "REPEATABLE READ")
-    hf, database = shop.hf, shop.database
-
-    def read(order=None):
-        database.execute(READ)
-
-    collect = define_payment(hf, read, read, **database.options)
-    for end in (lambda block: block, rolled_back):
-        with end(database.begin()), database.savepoint(), hf.lock("k", reentrant=True):
-            read()
-            with hf.lock("k", reentrant=True):
-                shop.in_other_thread(hf.locked("other")(lambda: None)).result(50)
-        enter_lock(hf, None)
-    with database.begin():
-        collect("o")  # `book` runs after the read of `find`
-    with database.begin():
-        read()
-        assert collect("o") == PAID  # a stored result
-    with database.begin():
-        database.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        read()
-        enter_lock(hf, None)
-    assert count_warnings(caplog) == 0
-    with database.begin():
-        read()
-        enter_lock(hf, None)
-    assert count_warnings(caplog) == 1
-
-
-@only_alchemy
-@pytest.mark.parametrize("database", MYSQL)
-def test_warning_depends_on_the_level_and_the_statements(shop, locks, caplog):
-    cases = {
-        ("READ COMMITTED", READ): 0,
-        ("READ COMMITTED", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", READ): 1,
-        ("SERIALIZABLE", READ): 0,
-        ("REPEATABLE READ", f"{READ} FOR UPDATE", "SELECT 1", "DELETE FROM orders"): 0,
-        ("AUTOCOMMIT", READ): 0,
-    }
-    counts = {}
-    for case in cases:
-        set_level(shop, case[0])
-        with locks.client() as hf, shop.database.begin():
-            for each in case[1:]:
-                shop.database.execute(each)
-            enter_lock(hf, None)
-        counts[case] = count_warnings(caplog)
-    assert counts == cases
-
-
-@only_alchemy
-@pytest.mark.parametrize("database", MYSQL)
-@pytest.mark.parametrize(
-    "way", ["connection", "session of another thread", "level set by a listener"]
-)
-def test_default_level_of_mysql_warns_unless_the_connection_has_another(shop, way, caplog):
-    engine = shop.database.engine
-    if way == "level set by a listener":
-        statement = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
-        sqlalchemy.event.listen(engine, "connect", lambda it, _: it.query(statement))
-        engine.dispose()
-    collect = deploy(shop.hf).once(KEY, transaction="session")(lambda order, session: order)
-    with (
-        engine.connect() if way == "connection" else nullcontext() as connection,
-        orm.Session(engine) as session,
-    ):
-        if connection:
-            connection.execute(text(READ))
-        else:
-            shop.in_other_thread(lambda: session.execute(text(READ))).result(50)
-        collect("o", session)
-    assert count_warnings(caplog) == (way != "level set by a listener")
-
-
-@only_alchemy
-@pytest.mark.parametrize("database", MYSQL[:1])
-def test_async_lock_warns_only_the_task_that_has_the_snapshot(shop, locks, caplog):
-    async def take_lock(hf):
-        async with hf.lock("k"):
-            return count_warnings(caplog)
-
-    async def read_and_lock():
-        async with holdfast.connect(locks.address) as hf:
-            with shop.database.begin():
-                shop.database.execute(READ)
-                return await asyncio.create_task(take_lock(hf)), await take_lock(hf)
-
-    assert asyncio.run(read_and_lock()) == (0, 1)
-
-
-@pytest.mark.parametrize(
-    ("kind", "database"),
-    [
-        pytest.param(AlchemyDatabase, "postgres", marks=POSTGRES.marks),
-        pytest.param(DjangoDatabase, "postgres", marks=POSTGRES.marks),
-        pytest.param(DjangoDatabase, "mariadb", marks=MYSQL[0].marks),
-    ],
-)
-def test_level_that_the_user_has_chosen_gets_no_query_wrapper_or_warning(
-    shop, kind, database, caplog, monkeypatch
-):
-    sent = []
-    cursor = psycopg.Cursor if database == "postgres" else pymysql.cursors.Cursor
-    execute = cursor.execute
-
-    def record(self, statement, *arguments, **options):
-        sent.append(statement)
-        return execute(self, statement, *arguments, **options)
-
-    set_level(shop, "REPEATABLE READ")
-    with shop.database.begin():
-        shop.database.execute(
-            "SET @a = 1" if database == "mariadb" else "SET a.b = 1"
-        )  # connects, and takes no snapshot
-    monkeypatch.setattr(cursor, "execute", record)
-    with shop.database.begin():
-        shop.database.execute(READ)
-        shop.define()("o")
-    assert (sent[0], len(sent), count_warnings(caplog), shop.state()) == (READ, 2, 0, "done")
-    if kind is DjangoDatabase:
-        assert connections[shop.database.alias].execute_wrappers == []

@@ -42,7 +42,6 @@ from holdfast.connection.stream.stream_frames import (
 )
 from holdfast.connection.transport import UnansweredTry
 from holdfast.errors import ClientClosed
-from holdfast.locking import snapshots
 from holdfast.locking.acquire_loop import Takeover, check_replacements
 from holdfast.locking.acquire_request import AcquireRequest
 from holdfast.locking.acquire_steps import AcquireCall
@@ -199,8 +198,6 @@ class BlockingDriver:
                 hold.job, hold.context_mark = job, ContextMark()
             if not thread.is_private:
                 list_in_context(hold, self._holds.client)
-        if snapshots.readers and not hold.is_attempt:
-            snapshots.warn_of_old_snapshot(hold)
         if self._thread.is_stopped:
             return False
         is_entered = hold.enter(user) if hold.reentries is None else hold.enter_again(user)

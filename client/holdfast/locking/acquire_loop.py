@@ -34,7 +34,6 @@ from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.errors import Refused, SessionLost
 from holdfast.grant import hold_of, running_grant
-from holdfast.locking import snapshots
 from holdfast.locking.acquire_request import NO_WAIT, NOT_WAITING, AcquireRequest, Lapse, WaitEnds
 from holdfast.locking.waiter import Waiter
 from holdfast.options import DEFAULTS
@@ -249,12 +248,9 @@ class AcquireLoop:
         if not request.accept(response) or self._steps.sessions.is_closed:
             return False
         if self._is_blocking:
-            is_valid = hold.remaining() > 0.0  # the calling thread takes delivery itself
-        else:
-            if snapshots.readers and not hold.is_attempt:
-                snapshots.warn_of_old_snapshot(hold)
-            is_valid = hold.enter(self._call.user, self._call.stop_body)
-        if not is_valid:
+            if hold.remaining() <= 0.0:  # the calling thread takes delivery itself
+                return False
+        elif not hold.enter(self._call.user, self._call.stop_body):
             return False
         request.session.start_monitoring(hold)
         if self._admission.held_back:

@@ -28,6 +28,7 @@ from holdfast.keys.key_validation import describe_keys
 from holdfast.keys.request_checks import check_encodable, check_keys_to_acquire
 from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.runtime.contexts import TaskAndThreadNames
+from holdfast.runtime.positions import next_position
 from holdfast.sessions.hold import NO_HOOKS
 from holdfast.sessions.lease import HoldTimeLimit
 from holdfast.sessions.self_waits import can_be_waited_for, raise_if_self_deadlock
@@ -246,7 +247,7 @@ class AcquireSteps:
         This is thread-safe, and may be repeated until the grant is delivered.
         """
         hold.lease.extend_deadline(response.sent_at, response.remaining)
-        hold.response = response
+        hold.response, hold.granted_at = response, next_position()
         hold.token = response.token
         hold.hooks = self.settings.hooks
         if options is DEFAULTS:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch
 from holdfast.locking import snapshots
-from holdfast.locking.flows import Acquire, Complete, Mark, Release
+from holdfast.locking.flows import Acquire, Call, Complete, Mark, Release
 from holdfast.locking.transaction_waits import KEEPING_WAIT_SECONDS
 from holdfast.runtime.logs import log
 from holdfast.runtime.positions import next_position
@@ -32,7 +32,7 @@ from holdfast.sessions.hold import TransactionUse
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator
 
-    from holdfast.locking.flows import Call, Flow
+    from holdfast.locking.flows import Flow
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
     from holdfast.transactions.frameworks import Transaction, TransactionOption
@@ -290,9 +290,6 @@ def prepare_acquire(call: CallState) -> Flow:
 def call_and_note_writes(call: CallState, step: Call) -> Flow:
     """Run the user's function `step` and return its result. Watch its writes in the open transactions, for `has_written`."""
     (django, orm), selection = call.function.transaction.frameworks, call.selection
-    if snapshots.readers and not call.hold.has_worked:
-        given = orm.list_transactions(selection.owners[0]) if orm and selection else ()
-        snapshots.warn_of_old_snapshot(call.hold, given)
     if orm and call.function.transaction.is_async and (selection or call.options.payment):
         step = orm.ask_database_after(step, selection)
     watches = django.watch_writes() if django else ()
@@ -317,6 +314,7 @@ def has_written(call: CallState) -> bool:
 
 def keep_keys_after_writes(call: CallState, steps: Flow) -> Flow:
     """Run the `steps` of a call that has its keys. If they end without a result, keep the keys while the call's rows can commit."""
+    yield from _prepare_reads(call)
     try:
         result = yield from steps
     except GeneratorExit:  # the garbage collector is closing the flow
@@ -326,6 +324,21 @@ def keep_keys_after_writes(call: CallState, steps: Flow) -> Flow:
         raise
     _keep_if_written(call, None)
     return result
+
+
+def _prepare_reads(call: CallState) -> Flow:
+    """Let the user's functions see what the previous holder has committed, or raise and leave the key as it was."""
+    if (orm := call.function.transaction.frameworks.sqlalchemy) is None:
+        return
+    hold, named = call.hold, call.selection.owners if call.selection else []
+    outcome, hold.outcome = hold.outcome, "unused"
+    snapshots.refuse_old_snapshot(
+        hold, [it for each in named for it in orm.list_transactions(each)]
+    )
+    remainder = orm.reload_sessions(hold, named)
+    if remainder is not None and call.function.transaction.is_async:
+        yield Call(remainder, (), {})
+    hold.outcome = outcome
 
 
 def _keep_if_written(call: CallState, error_type: type[BaseException] | None) -> None:

@@ -247,6 +247,7 @@ class ClientHold(Handover):
         "error_name",
         "error_type",
         "grant",
+        "granted_at",
         "has_tried_completion",
         "has_worked",
         "holder",
@@ -278,6 +279,8 @@ class ClientHold(Handover):
 
     response: GrantResponse
     """The cluster's grant. It is set before the state is `granted`, as are `token`, `grant` and the options."""
+    granted_at: int
+    """The position of the grant among the database statements of this process. It is set with `response`."""
     caller_name: str
     """The name under which the request has shown its holder to the store."""
     _loss: Loss

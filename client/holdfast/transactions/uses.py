@@ -222,6 +222,19 @@ def list_open_uses() -> list[WatchedUse]:
     return [each for each in uses if each.covers_new_transactions]
 
 
+def find_latest_grant() -> int:
+    """Return the position of the latest grant under which the current code runs, or 0."""
+    if not has_open_uses():
+        return 0
+    latest = 0
+    for head in _list_heads():
+        link: _Link | None = head
+        while link is not None and link.use.granted_at > latest:  # no hold is younger than its use
+            latest = max(latest, link.use.hold.granted_at)
+            link = _skip_ended(link.previous)
+    return latest
+
+
 class UsesOfTransaction:
     """The uses that one open transaction has met. A watcher makes one for each transaction that runs a statement under a lock."""
 

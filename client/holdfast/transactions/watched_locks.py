@@ -44,19 +44,24 @@ class WatchedLock(WatchedUse):
         self.open(hold, user, caller, is_async=False)
         if "django.db" in sys.modules:
             _import_django().watch_use(self)
+        self._reload_objects()
         self._watch_sqlalchemy()
 
     async def begin_asynchronously(self, hold: ClientHold, user: object, caller: object) -> None:
         """Start watching for an asynchronous caller, and reload its objects."""
         self.open(hold, user, caller, is_async=True)
-        if inspect.isawaitable(reloading := self._watch_sqlalchemy()):
+        if inspect.isawaitable(reloading := self._reload_objects()):
             await reloading
+        self._watch_sqlalchemy()
 
-    def _watch_sqlalchemy(self) -> object:
-        if (watcher := load_sqlalchemy()) is None:
-            return None
-        watcher.watch_use(self)
-        return _import_reloading()(self) if "sqlalchemy.orm" in sys.modules else None
+    def _reload_objects(self) -> object:
+        """Reload the caller's objects. This precedes the watch, which would take a reloaded attribute for a change."""
+        has_orm = "sqlalchemy.orm" in sys.modules and load_sqlalchemy() is not None
+        return _import_reloading()(self) if has_orm else None
+
+    def _watch_sqlalchemy(self) -> None:
+        if (watcher := load_sqlalchemy()) is not None:
+            watcher.watch_use(self)
 
 
 def load_sqlalchemy() -> _Watcher | None:

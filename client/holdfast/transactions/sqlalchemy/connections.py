@@ -596,6 +596,22 @@ def take_turn_to_ask(connection: Connection) -> Iterator[bool]:
         answered.set()
 
 
+@contextlib.contextmanager
+def delay_end(connection: Connection) -> Iterator[None]:
+    """Make another task's COMMIT or ROLLBACK on an asynchronous connection wait for the queries of the block, as for a question."""
+    if _find_listeners(connection) is None:
+        _Listeners(connection)
+    watch = find_watch(connection)
+    while watch.answered is not None:
+        await_in_greenlet(watch.answered.wait())
+    answered = watch.answered = asyncio.Event()
+    try:
+        yield
+    finally:
+        watch.answered = None
+        answered.set()
+
+
 def note_error(context: ExceptionContext) -> BaseException | None:
     """Handle an error of any engine. Return the exception that the application should get instead, or None."""
     if (connection := context.connection) is None:

@@ -1,12 +1,204 @@
-"""Reloads the objects that the caller's sessions have loaded before a grant. This module is imported only after the ORM."""
+"""Reloads the objects that the caller's sessions have loaded before a grant. This module is imported only after the ORM.
+
+A session answers even a new query from the objects that it has:
+
+    time 0  a request loads an account
+    time 1  the holder of the account's lock commits a deposit, and releases the lock
+    time 2  the request gets the lock, queries the account, still gets the old balance, and overwrites the deposit
+
+A grant reloads the session that `transaction=` names, and those whose latest transaction the caller began. Any other session may be
+in use elsewhere, so it is reloaded by its first ORM query under the lock. Unflushed changes are neither flushed nor discarded.
+`expiry.py` serves blocking sessions, and `refreshing.py` the attributes that cannot load on access.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import contextlib
+import functools
+import sys
+import weakref
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import event, exc
+from sqlalchemy.orm import Session, attributes
+
+from holdfast.runtime.background import find_running_task
+from holdfast.runtime.positions import next_position
+from holdfast.transactions.sqlalchemy.connections import delay_end
+from holdfast.transactions.sqlalchemy.expiry import (
+    expire_attributes,
+    forget_values,
+    has_expired_objects,
+)
+from holdfast.transactions.sqlalchemy.object_states import AttributeNames, select_unchanged
+from holdfast.transactions.sqlalchemy.refreshing import refresh_attributes
+from holdfast.transactions.sqlalchemy.selection import resolve_owner
+from holdfast.transactions.sqlalchemy.statements import find_watch
+from holdfast.transactions.sqlalchemy.tracking import (
+    list_open_connections,
+    list_own_idle_sessions,
+    list_own_sessions,
+)
+from holdfast.transactions.uses import find_latest_grant
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
+
+    from sqlalchemy.orm import ORMExecuteState
+
+    from holdfast.sessions.hold import ClientHold
     from holdfast.transactions.uses import WatchedUse
+
+_reloaded_at: Final[weakref.WeakKeyDictionary[Session, int]] = weakref.WeakKeyDictionary()
+"""The position at which each session's latest reload began."""
 
 
 def reload_objects(use: WatchedUse) -> object:
     """Reload the unchanged objects. For an asynchronous client, the result may be an awaitable that does so."""
+    given = use.options.transaction
+    named = None if isinstance(given, bool | None) else resolve_owner(given, is_async=use.is_async)
+    remainder = reload_sessions(use.hold, [named] if isinstance(named, Session) else [])
+    # A blocking client cannot await a query, so an `AsyncSession` is left to its first one.
+    return remainder() if remainder is not None and use.is_async else None
+
+
+def reload_sessions(
+    hold: ClientHold, named: Sequence[Session]
+) -> Callable[[], Awaitable[None]] | None:
+    """Reload the blocking sessions for `hold`. If there are asynchronous ones, return the function that reloads those."""
+    _listen_to_queries()
+    own = [*list_own_sessions(), *list_own_idle_sessions()]
+    if hold.is_reentered:
+        sessions = [each for each in named if each not in own]
+    else:
+        sessions = [*named, *(it for it in own if it not in named and not _serves_other_task(it))]
+    wrappers = []
+    for each in sessions:
+        if each.identity_map and (wrapper := _find_async_session(each)) is not None:
+            wrappers.append(wrapper)
+        else:
+            _reload_session(each, hold.granted_at)
+    return functools.partial(_reload_async_sessions, wrappers, hold) if wrappers else None
+
+
+async def _reload_async_sessions(wrappers: Sequence[Any], hold: ClientHold) -> None:
+    for each in wrappers:
+        await each.run_sync(_reload_session, hold.granted_at)
+
+
+def _find_async_session(session: Session) -> Any:
+    asyncio = sys.modules.get("sqlalchemy.ext.asyncio")  # importing it would require greenlet
+    return asyncio and asyncio.async_session(session)
+
+
+def _serves_other_task(session: Session) -> bool:
+    """Return whether the session's latest statement came from another task that is still running."""
+    tasks = [find_watch(each).last_task for each in list_open_connections(session)]
+    others = [each() for each in tasks if each is not None and each() is not find_running_task()]
+    return any(each is not None and not each.done() for each in others)
+
+
+def _reload_session(session: Session, granted_at: int) -> None:
+    """Reload a session, unless that was done after `granted_at`. An asynchronous one must be in its greenlet, or empty."""
+    if (previous := _reloaded_at.get(session, 0)) > granted_at:
+        return
+    if session.identity_map and not _can_query(session):
+        return
+    _reloaded_at[session] = next_position()  # first, because the reload's own queries ask too
+    if not session.identity_map:
+        return
+    try:
+        if _find_async_session(session) is not None:
+            _refresh_shared_session(session)
+        elif remaining := _expire_objects(session):
+            with _preserve_idleness(session):
+                refresh_attributes(session, remaining, only_raising=True)
+    except BaseException as error:
+        _reloaded_at[session] = previous
+        is_ending = isinstance(error, exc.InvalidRequestError) and not session.is_active
+        if not is_ending:  # otherwise another task has begun to commit, and the next query reloads
+            raise
+
+
+def _refresh_shared_session(session: Session) -> None:
+    """Reload an asynchronous session, which another task may begin to use meanwhile."""
+    if not (instances := _list_loaded(session)[0]):
+        return
+    with _preserve_idleness(session), contextlib.ExitStack() as delays:
+        # In one order, so that two reloads cannot wait for each other.
+        for each in sorted(list_open_connections(session), key=id):
+            delays.enter_context(delay_end(each))
+        refresh_attributes(session, instances, only_raising=False)
+
+
+def _can_query(session: Session) -> bool:
+    """Return False if the session is connecting or ending its transaction, or if that can only be rolled back."""
+    return session.is_active and not any(
+        each.invalidated or (each.dialect.name == "postgresql" and find_watch(each).last_failure)
+        for each in list_open_connections(session)
+    )
+
+
+def _list_loaded(session: Session) -> tuple[list[object], dict[type, AttributeNames]]:
+    """Return the objects that have something to reload, and the names of their classes' attributes.
+
+    A transaction may take a key for each of its objects, so an object that is expired already must cost very little.
+    """
+    instances, deleted = session.identity_map.values(), session.deleted
+    classes = set(map(type, instances))
+    names = {it: AttributeNames(attributes.manager_of_class(it).mapper) for it in classes}
+    read = attributes.instance_dict
+    loaded = [it for it in instances if not names[type(it)].reloadable.isdisjoint(read(it))]
+    return [each for each in loaded if each not in deleted], names
+
+
+def _expire_objects(session: Session) -> list[object]:
+    """Expire what can load itself on access. Return the objects that have other loaded attributes."""
+    instances, names_by_class = _list_loaded(session)
+    is_flushed = not (session.new or session.dirty or session.deleted)
+    remaining = []
+    for each in instances:
+        state, names = attributes.instance_state(each), names_by_class[type(each)]
+        if expiring := select_unchanged(state, names.reloadable - names.raising):
+            expire_attributes(session, state, expiring, names, is_flushed=is_flushed)
+        if not names.raising.isdisjoint(state.dict):
+            remaining.append(each)
+    return remaining
+
+
+@contextlib.contextmanager
+def _preserve_idleness(session: Session) -> Iterator[None]:
+    """Leave a session without a transaction as it is, so that the application can still call `begin`."""
+    if session.in_transaction():
+        yield
+        return
+    transaction = session.begin()
+    try:
+        yield
+    finally:
+        has_changes = session.new or session.dirty or session.deleted
+        is_unshared = not (has_changes or _serves_other_task(session))
+        if is_unshared and session.get_transaction() is transaction:
+            transaction.close()  # unlike a rollback, this expires nothing
+
+
+@functools.cache
+def _listen_to_queries() -> None:
+    """Listen to the queries of all sessions. SQLAlchemy copies this event's listeners, so one may be added at any time."""
+    event.listen(Session, "do_orm_execute", _note_query)
+
+
+def _note_query(query: ORMExecuteState) -> None:
+    """Reload a session before its first query under a lock. The load of an attribute is none: it must see no further expiry."""
+    if not query.is_select:
+        forget_values(query)
+    elif query.is_relationship_load:
+        # With any listener, SQLAlchemy 2.0 passes `yield_per` on to the query of a `selectinload`, which then fails.
+        if query.execution_options.get("yield_per"):
+            query.update_execution_options(yield_per=None)
+    elif query.is_column_load:
+        # Reading an attribute has flushed nothing without the lock, and a new object may be only half built.
+        if has_expired_objects(query.session):
+            query.update_execution_options(autoflush=False)
+    elif granted_at := find_latest_grant():
+        _reload_session(query.session, granted_at)

@@ -33,6 +33,7 @@ from holdfast.transactions.sqlalchemy.joined_savepoints import find_savepoint, i
 from holdfast.transactions.sqlalchemy.listeners import (
     listen_to_object,
 )
+from holdfast.transactions.sqlalchemy.reloading import reload_sessions
 from holdfast.transactions.sqlalchemy.selection import Selection, list_routed, resolve_owner
 from holdfast.transactions.sqlalchemy.statements import (
     find_driver_connection,
@@ -73,6 +74,7 @@ __all__ = [
     "list_open",
     "list_transactions",
     "may_have_changes",
+    "reload_sessions",
     "select",
     "start_watching",
     "watch_other_sessions",

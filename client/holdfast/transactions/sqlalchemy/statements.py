@@ -102,6 +102,8 @@ class _TransactionWatch(StatementWatch):
         """The position at which the last question that has an answer was sent."""
         self.answered_tasks: Final[set[object]] = set()
         """The tasks that have got an answer in their current turn on the event loop."""
+        self.last_task: weakref.ref[asyncio.Task[Any]] | None = None
+        """The task that has sent the latest statement on an asynchronous connection."""
         self.is_ending = False
         """Whether COMMIT or ROLLBACK is about to be sent. A later question would begin a new transaction."""
 
@@ -140,9 +142,10 @@ def _announce_statement(_: object, statement: object, *details: Any) -> None:
         for listener in _locked_statement_listeners:
             listener(connection, statement)
     if connection in _statements:
-        find_watch(connection, unread_max=_UNREAD_STATEMENTS_MAX).unread.append(
-            (statement, weakref.ref(context))
-        )
+        watch = find_watch(connection, unread_max=_UNREAD_STATEMENTS_MAX)
+        watch.unread.append((statement, weakref.ref(context)))
+        if connection.dialect.is_async and (task := find_running_task()) is not None:
+            watch.last_task = weakref.ref(task)
     if connection.dialect.name in _MYSQL_DIALECTS:
         report_snapshot(connection, statement)
 

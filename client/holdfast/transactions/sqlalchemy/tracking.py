@@ -69,10 +69,16 @@ _commits: Final[weakref.WeakKeyDictionary[Session, _References[ConnectionListene
 _tracked: Final[_References[SessionTransaction]] = set()
 """The outermost transactions that have begun since `start_watching`, whose connections are therefore all known."""
 
-_begun: Final[ContextVar[tuple[object, _References[SessionTransaction]]]] = ContextVar(
-    "holdfast_begun_transactions"
+_begun: Final[ContextVar[tuple[object, _References[SessionTransaction], _References[Session]]]] = (
+    ContextVar("holdfast_begun_transactions")
 )
-"""A task or thread, and the outermost transactions that it has begun in this context. A pool's thread serves many contexts."""
+"""A task or thread, the outermost transactions that it has begun in this context, and those of their sessions whose objects
+stay loaded after a commit. A pool's thread serves many contexts."""
+
+_unexpiring: Final[weakref.WeakKeyDictionary[Session, _References[Session]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""For each session with `expire_on_commit=False`, the set in `_begun` of the caller that has begun its latest transaction."""
 
 _older: Final[weakref.WeakKeyDictionary[SessionTransaction, weakref.ref[object]]] = (
     weakref.WeakKeyDictionary()
@@ -145,7 +151,18 @@ def _note_transaction(session: Session, transaction: SessionTransaction) -> None
         _session_listeners.extend_to(session)
         _add_reference(_tracked, transaction)
         _add_reference(_find_own_transactions(), transaction)
+        if not session.expire_on_commit:
+            _note_unexpiring(session)
         _note_object(session)
+
+
+def _note_unexpiring(session: Session) -> None:
+    """Make `session` the caller's, who has just begun its transaction."""
+    own = _begun.get()[2]
+    if (earlier := _unexpiring.setdefault(session, own)) is not own:
+        earlier.discard(weakref.ref(session))
+        _unexpiring[session] = own
+    _add_reference(own, session)
 
 
 def _note_object(session: Session, *_: object) -> None:
@@ -161,6 +178,8 @@ def _note_use(session: Session, *_: object) -> None:
     if transaction is None or weakref.ref(transaction) in _tracked:
         return
     _add_reference(_find_own_transactions(), transaction)
+    if not session.expire_on_commit:
+        _note_unexpiring(session)
     if session.hash_key >= _first_watched_session:  # an older one may have unseen connections
         _add_reference(_tracked, transaction)
 
@@ -176,7 +195,7 @@ def _list_alive[T](references: _References[T]) -> list[T]:
 def _find_own_transactions() -> _References[SessionTransaction]:
     caller = weakref.ref(find_caller())
     if (found := _begun.get(None)) is None or found[0] != caller:
-        _begun.set(found := (caller, set()))
+        _begun.set(found := (caller, set(), set()))
     return found[1]
 
 
@@ -239,6 +258,12 @@ def _take_turn(session: Session, *_: object) -> None:
 
 def _take_turn_to_execute(state: ORMExecuteState) -> None:
     _take_turn(state.session)
+
+
+def list_own_idle_sessions() -> list[Session]:
+    """Return the sessions without a transaction whose objects stay loaded, and whose latest one this task or thread began."""
+    _find_own_transactions()
+    return [each for each in _list_alive(_begun.get()[2]) if not each.in_transaction()]
 
 
 def include_session(session: Session) -> None:
