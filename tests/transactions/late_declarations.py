@@ -1,4 +1,4 @@
-"""A program that declares and calls a `payment` while a listener of the application runs, for each event of SQLAlchemy.
+"""A program that makes a client and calls a `payment` while a listener of the application runs, for each event of SQLAlchemy.
 
 Holdfast's listeners stay until the process ends, so each case runs in a fork. The program prints the cases that fail.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import sys
 import threading
@@ -14,12 +15,16 @@ import traceback
 
 import pytest
 import sqlalchemy
+import sqlalchemy.dialects.sqlite
 from sqlalchemy import Engine, Pool, event, orm, text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import holdfast
 import holdfast.blocking.client
-import holdfast.transactions.sqlalchemy.sessions  # imported before the forks, which is faster
+import holdfast.payments.function
+import holdfast.stores.memory.transport
+import holdfast.transactions.sqlalchemy.session_uses
+import holdfast.transactions.sqlalchemy.uses  # imported before the forks, which is faster
 
 WITHIN_SECONDS = 50
 PAID = holdfast.Paid("ch_1")
@@ -54,7 +59,6 @@ class Order(Base):
 
 class Application:
     def __init__(self):
-        self.hf = holdfast.connect_sync("memory://")
         # Each connection has a database of its own, so no request waits for another.
         self.engine = sqlalchemy.create_engine(
             "sqlite://", poolclass=sqlalchemy.QueuePool, connect_args={"check_same_thread": False}
@@ -63,6 +67,11 @@ class Application:
         self.sessionmaker = orm.sessionmaker(self.engine)
         self.scoped = orm.scoped_session(self.sessionmaker)
         self.session = self.sessionmaker()
+
+    @functools.cached_property
+    def hf(self):
+        """The client. Making it adds Holdfast's listeners, so that waits for the first call."""
+        return holdfast.connect_sync("memory://")
 
     @staticmethod
     def _create_table(connection, _entry):

@@ -73,7 +73,9 @@ collect()
 hf.reconcile(collect)
 """
 ALL_HOOKS = ["dialect", "session"]
-"""The hooks of SQLAlchemy. Django gets neither a receiver of its signal nor a lasting wrapper."""
+"""The hooks of SQLAlchemy. Django gets no lasting wrapper."""
+HOOKS_AFTER_A_LOCK = ["signal", *ALL_HOOKS]
+"""A lock also asks Django for the connections that are opened under it."""
 
 
 @pytest.fixture
@@ -85,8 +87,55 @@ def list_hooks_after(tmp_path):
     return run
 
 
-def test_plain_locks_and_functions_without_transactions_install_nothing(list_hooks_after):
-    assert list_hooks_after(FRAMEWORKS, CLIENT, CELERY, WITHOUT_TRANSACTIONS) == []
+def test_client_starts_the_watching_and_its_locks_leave_no_wrapper(list_hooks_after):
+    first = f"assert list_hooks() == {ALL_HOOKS}"
+    hooks = list_hooks_after(FRAMEWORKS, CLIENT, first, CELERY, WITHOUT_TRANSACTIONS)
+    assert hooks == HOOKS_AFTER_A_LOCK
+
+
+def test_program_with_only_core_keeps_its_lock_without_loading_the_orm(list_hooks_after):
+    program = """
+import os, sys, holdfast
+with holdfast.connect_sync(f"sqlite:///{os.getcwd()}/locks.db") as hf:
+    with hf.lock("k"):
+        pass
+    import sqlalchemy
+    with sqlalchemy.create_engine("sqlite://").begin() as connection:
+        with hf.lock("k"):
+            connection.exec_driver_sql("CREATE TABLE orders (id text)")
+        assert hf.is_locked("k")
+    assert not hf.is_locked("k")
+def list_hooks(): return [each for each in sys.modules if each == "sqlalchemy.orm"]
+"""
+    assert list_hooks_after(program) == []
+
+
+def test_transactions_older_than_the_listeners_keep_their_locks(list_hooks_after):
+    program = """
+from concurrent.futures import ThreadPoolExecutor
+class Order(orm.declarative_base()):
+    __tablename__ = "orders"
+    id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+def open_session():
+    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.StaticPool, connect_args={"check_same_thread": False})
+    session = orm.Session(engine)
+    Order.metadata.create_all(session.connection())
+    session.add(order := Order(id=1))
+    session.flush()
+    return session, order
+(own, order), (other, _), (idle, _) = open_session(), open_session(), open_session()
+def change_other():
+    with hf.lock("other"):
+        other.scalars(sqlalchemy.select(Order)).one().id = 2
+with hf.lock("own"):
+    order.id = 2
+ThreadPoolExecutor(1).submit(change_other).result()
+for key, each in {"own": own, "other": other}.items():
+    assert hf.is_locked(key)
+    each.commit()
+    assert not hf.is_locked(key)
+"""
+    assert list_hooks_after(CLIENT, FRAMEWORKS, program) == HOOKS_AFTER_A_LOCK
 
 
 @pytest.mark.parametrize(
@@ -98,7 +147,7 @@ def test_plain_locks_and_functions_without_transactions_install_nothing(list_hoo
     ],
 )
 def test_declaration_starts_the_watching_before_any_call(list_hooks_after, declaration):
-    assert list_hooks_after(FRAMEWORKS, CLIENT, CELERY, declaration) == ALL_HOOKS
+    assert list_hooks_after(CLIENT, FRAMEWORKS, CELERY, declaration) == ALL_HOOKS
 
 
 @pytest.mark.parametrize(("given", "hooks"), [(True, ALL_HOOKS), (False, [])])

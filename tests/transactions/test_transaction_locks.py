@@ -418,16 +418,26 @@ def test_closed_client_leaves_the_key_to_the_transaction(shop, locks):
 
 
 @only_alchemy
-def test_lock_that_is_lost_after_its_block_is_reported_and_the_commit_succeeds(timed, caplog):
+def test_lock_that_is_lost_after_its_block_is_reported_and_the_commit_is_refused(timed, caplog):
     shop, cluster = timed
     lost = []
-    with shop.database.begin():
+    with pytest.raises(holdfast.LockLost), shop.database.begin():  # noqa: PT012 - the commit raises
         grant = take(shop, max_hold=5, on_lost=lost.append)
         shop.book("o")
         cluster.advance_sync(60)
     block_until(lambda: lost == [grant])
-    assert (grant.is_lost, state(shop), shop.totals()[1]) == (True, "expired", 1)
+    assert (grant.is_lost, state(shop), shop.totals()[1]) == (True, "expired", 0)
     assert "lost the lock on 'k'" in caplog.text
+
+
+async def commit_as_lease_ends(session, lease):
+    """Let the lease seem over from the moment of the commit, when it is too late to refuse that. Return its true deadline."""
+    deadline = lease.deadline
+    sqlalchemy.event.listen(
+        session.sync_session, "after_commit", lambda _: setattr(lease, "deadline", 0.0)
+    )
+    await session.commit()
+    return deadline
 
 
 @pytest.mark.parametrize(("is_extended", "expected"), [(True, "released"), (False, "expired")])
@@ -440,8 +450,7 @@ async def test_lock_whose_lease_seems_over_at_the_commit_is_not_renewed_for_good
         async with hf.lock("k", transaction=session, on_lost=lost.append) as grant:
             lease = hold_of(grant).lease
         other = await hf.lock("other").acquire()
-        deadline, lease.deadline = lease.deadline, 0.0
-        await session.commit()
+        deadline = await commit_as_lease_ends(session, lease)
         await cluster.settle()
         if is_extended:  # by a response that the loop had not read yet
             lease.deadline = deadline
@@ -456,9 +465,7 @@ async def commit_before_a_late_renewal(hf):
     await session.begin()
     async with hf.lock("k", transaction=session) as grant:
         lease = hold_of(grant).lease
-    deadline, lease.deadline = lease.deadline, 0.0
-    await session.commit()
-    lease.deadline = deadline
+    lease.deadline = await commit_as_lease_ends(session, lease)
     return grant.token
 
 
