@@ -5,6 +5,8 @@ from __future__ import annotations
 import gc
 import pickle
 import sqlite3
+import subprocess
+import sys
 import unittest
 from contextlib import closing, nullcontext, suppress
 
@@ -247,6 +249,31 @@ def test_statement_asks_only_a_few_of_many_locks_for_a_loss(shop, monkeypatch):
         monkeypatch.setattr(_KeptLock, "find_loss_error", lambda self: asked.append(self))  # noqa: PLW0108 - only a function becomes a method
         count_rows(shop)
         assert len(asked) == NEWEST_LOCKS_CHECKED
+
+
+FORKING_PROGRAM = """
+import multiprocessing, holdfast
+from django.conf import settings
+from django.db import connection, transaction
+
+def work():
+    with transaction.atomic():
+        connection.cursor().execute("CREATE TABLE orders (id text)")
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
+with holdfast.connect_sync("memory://") as hf, hf.lock("k"):
+    worker = multiprocessing.get_context("fork").Process(target=work)
+    worker.start()
+    worker.join()
+print(worker.exitcode)
+"""
+
+
+@pytest.mark.slow
+def test_worker_that_is_forked_under_a_lock_can_commit():
+    command = [sys.executable, "-c", FORKING_PROGRAM]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=50, check=True)
+    assert done.stdout == "0\n", done.stderr
 
 
 # -- autocommit off

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from holdfast.options import DEFAULTS
 from holdfast.runtime.background import find_running_task
+from holdfast.runtime.forks import count_forks
 from holdfast.runtime.positions import next_position
 from holdfast.sessions.reentries import is_block
 from holdfast.transactions.kept_locks import keep_lock
@@ -64,6 +65,7 @@ class WatchedUse:
         self.options: LockOptions = options
         self._has_ended = True
         self.is_block: bool = True
+        self._forks = count_forks()
         self._client: Any = None
         self._checks: list[Callable[[], object]] = []
         self._cleanups: list[Callable[[WatchedUse], object]] = []
@@ -82,8 +84,13 @@ class WatchedUse:
 
     @property
     def is_open(self) -> bool:
-        """Whether the use has been neither released nor completed. Its lock may be lost."""
-        return not self._has_ended and self.hold.state != "released"
+        """Whether the use has been neither released nor completed. Its lock may be lost.
+
+        In a forked child, the use is not open: the parent still holds the lock, and may be waiting for this worker's commit.
+        """
+        if self._has_ended or self.hold.state == "released":
+            return False
+        return self._forks == count_forks()
 
     @property
     def covers_new_transactions(self) -> bool:
