@@ -270,12 +270,12 @@ def test_commit_under_a_borrowed_key_does_not_free_it(shop, way):
 
 
 @both
-def test_keys_of_two_earlier_calls_are_shared_by_nested_locks_but_not_by_one(shop):
+def test_keys_of_two_earlier_calls_are_shared_by_one_lock_or_by_nested_ones(shop):
     with shop.database.begin():
         shop.define(lock="payer")("o")
         shop.define(lock="payee")("p")
-        with pytest.raises(holdfast.NotAcquired, match="until an open transaction of the caller"):
-            shop.hf.lock(["payer", "payee"]).acquire()
+        with shop.hf.lock(["payer", "payee"]) as grant:
+            assert set(grant.keys) == {"payer", "payee"}
         with shop.hf.lock("payer") as outer, shop.hf.lock("payee") as inner:
             assert (outer.key, inner.key) == ("payer", "payee")
     assert (shop.state(), shop.state("p")) == ("done", "done")

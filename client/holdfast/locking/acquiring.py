@@ -3,7 +3,7 @@
     the caller                                                   the acquire
     holds the keys, and passes `reentrant=True`                  enters that lock again, and sends nothing
     has one lender with all the keys                             enters that lock, and sends nothing
-    has several lenders with all the keys, and `transaction=`    enters the newest, which borrows from the others
+    has several lenders with all the keys, and is no `once`      enters the newest, which borrows from the others
     has lenders for only some of the keys                        borrows those, and requests the others
     is a reader, and already reads some of the keys              asks without queueing; see below
     otherwise                                                    requests them (`acquire_loop.py`), or is refused its own lock
@@ -46,7 +46,7 @@ from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.locking.claiming import wait_for_lost_locks
 from holdfast.locking.transaction_waits import acquire_beside_transactions
-from holdfast.options import BorrowingOptions, SkippableOptions
+from holdfast.options import AttemptOptions, BorrowingOptions, SkippableOptions
 from holdfast.protocol.bodies import ReadLocksBody
 from holdfast.results.parsing import parse_lock_info
 from holdfast.runtime.logs import log
@@ -290,7 +290,7 @@ class Acquirer:
     ) -> ClientHold | None:
         """Enter a lender, or the caller's lock with `reentrant=True`, if it covers all the keys. Return that lock, or None."""
         has_single_lender = len(set(lenders.values())) == 1
-        if has_single_lender or (lenders and isinstance(call.options, BorrowingOptions)):
+        if has_single_lender or (lenders and not isinstance(call.options, AttemptOptions)):
             lender = max(lenders.values(), key=lambda each: each.token)
             for other in lenders.values():
                 lender.borrow_from(other)
