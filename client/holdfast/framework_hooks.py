@@ -13,11 +13,15 @@ if TYPE_CHECKING:
 
 
 def start_watching() -> None:
-    """Listen to SQLAlchemy if it is imported, because a transaction may begin before the client's first lock."""
+    """Listen to the imported frameworks, because a transaction may begin before the client's first lock."""
     if "sqlalchemy" in modules:
         from holdfast.transactions.watched_locks import load_sqlalchemy
 
         load_sqlalchemy()
+    if "django.db" in modules:
+        from holdfast.transactions.django_snapshots import watch_snapshots
+
+        watch_snapshots()
 
 
 def prepare_use(keys: tuple[str, ...], options: LockOptions) -> UseWatch | None:

@@ -13,7 +13,7 @@ from django.db import connections
 from sqlalchemy import orm, text
 
 import holdfast
-from holdfast.transactions.sqlalchemy.mysql_snapshots import reads_snapshot
+from holdfast.transactions.snapshot_watch import reads_snapshot
 from kit.deploys import deploy
 
 from .test_transaction_questions import MYSQL, PAID, POSTGRES, READ, define_payment, shop, url
@@ -22,6 +22,8 @@ from .test_transactions import (
     AlchemyDatabase,
     DjangoDatabase,
     only_alchemy,
+    only_django,
+    rolled_back,
     warnings_in,
 )
 
@@ -248,7 +250,7 @@ def test_attempt_is_refused_only_in_the_task_that_has_the_snapshot(shop, locks):
         pytest.param(DjangoDatabase, "mariadb", marks=MYSQL[0].marks),
     ],
 )
-def test_level_that_the_user_has_chosen_gets_no_query_wrapper_or_warning(
+def test_level_that_is_not_watched_gets_no_query_wrapper_or_warning(
     shop, kind, database, caplog, monkeypatch
 ):
     sent = []
@@ -259,7 +261,7 @@ def test_level_that_the_user_has_chosen_gets_no_query_wrapper_or_warning(
         sent.append(statement)
         return execute(self, statement, *arguments, **options)
 
-    set_level(shop, "REPEATABLE READ")
+    set_level(shop, "REPEATABLE READ" if database == "postgres" else "READ COMMITTED")
     with shop.database.begin():
         shop.database.execute(
             "SET @a = 1" if database == "mariadb" else "SET a.b = 1"
@@ -271,3 +273,22 @@ def test_level_that_the_user_has_chosen_gets_no_query_wrapper_or_warning(
     assert (sent[0], len(sent), warnings_in(caplog), shop.state()) == (READ, 2, [], "done")
     if kind is DjangoDatabase:
         assert connections[shop.database.alias].execute_wrappers == []
+
+
+@only_django
+@on_mariadb
+@pytest.mark.parametrize("level", ["repeatable read", None])
+def test_django_is_refused_only_in_a_transaction_that_has_read_before_the_grant(shop, level):
+    set_level(shop, level)
+    database, collect = shop.database, shop.define()
+    for _ in range(2):
+        with database.begin():
+            assert not is_refused(shop)
+        with database.begin():
+            with rolled_back(database.savepoint()):
+                database.execute(READ)
+            assert (is_refused(shop), is_refused(shop, f"{READ} FOR UPDATE")) == (True, False)
+            with refused():
+                collect("o")
+    database.execute(READ)
+    assert (is_refused(shop), shop.state()) == (False, None)

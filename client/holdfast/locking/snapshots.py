@@ -4,7 +4,7 @@
     time 1  the holder of the customer's lock spends the customer's credit, commits, and releases the lock
     time 2  the transaction gets the lock, still sees the credit, and spends it again
 
-`transactions/sqlalchemy/mysql_snapshots.py` reports each snapshot when it is taken, so an acquire runs no SQL. A lock is refused at
+`transactions/snapshot_watch.py` reports each snapshot when it is taken, so an acquire runs no SQL. A lock is refused at
 its first read. An attempt of `once` is refused before it starts, because a later refusal could come after its effect.
 """
 

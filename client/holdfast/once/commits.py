@@ -328,14 +328,14 @@ def keep_keys_after_writes(call: CallState, steps: Flow) -> Flow:
 
 def _prepare_reads(call: CallState) -> Flow:
     """Let the user's functions see what the previous holder has committed, or raise and leave the key as it was."""
-    if (orm := call.function.transaction.frameworks.sqlalchemy) is None:
+    django, orm = call.function.transaction.frameworks
+    if not (django or orm):
         return
     hold, named = call.hold, call.selection.owners if call.selection else []
     outcome, hold.outcome = hold.outcome, "unused"
-    snapshots.refuse_old_snapshot(
-        hold, [it for each in named for it in orm.list_transactions(each)]
-    )
-    remainder = orm.reload_sessions(hold, named)
+    given = [it for each in named for it in orm.list_transactions(each)] if orm else []
+    snapshots.refuse_old_snapshot(hold, given)
+    remainder = orm.reload_sessions(hold, named) if orm else None
     if remainder is not None and call.function.transaction.is_async:
         yield Call(remainder, (), {})
     hold.outcome = outcome

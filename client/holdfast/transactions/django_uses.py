@@ -28,6 +28,7 @@ from holdfast.transactions.django import (
     list_connections,
 )
 from holdfast.transactions.django_commits import CommitWatch
+from holdfast.transactions.django_snapshots import watch_snapshots
 from holdfast.transactions.statements import count_changes, is_uncommitted, judge_write, read_text
 from holdfast.transactions.uses import has_open_uses, list_open_uses
 
@@ -49,6 +50,7 @@ def check_acquire() -> None:
 
 def watch_use(use: WatchedUse) -> None:
     """Watch the statements of the calling thread while `use` is open."""
+    watch_snapshots()  # for connections that are older than the client
     for connection in list_connections():
         _UseWrapper.install(connection).add(use)
 

@@ -12,7 +12,7 @@ Begin with `sessions.py`:
     changes.py          tells whether a session has uncommitted changes
     connections.py      detects the end of a connection's transaction
     statements.py       follows a connection's statements, and runs Holdfast's own queries
-    mysql_snapshots.py  refuses a read under a lock from an old snapshot
+    mysql_snapshots.py  reports the reads that may come from an old snapshot
     reloading.py        reloads the objects that were loaded before a grant
     expiry.py           does so for a blocking session, and undoes it for a detached object
     refreshing.py       does so for attributes that cannot load on access
