@@ -29,7 +29,6 @@ from holdfast.sessions.reentries import is_block
 from holdfast.transactions.kept_locks import keep_lock
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Callable, Sequence
 
     from holdfast.options import LockOptions
@@ -80,7 +79,8 @@ class WatchedUse:
         hold.watches[user] = self
         _newest.set(_link(self, _newest.get()))
         if caller is not _find_caller():  # a temporary task or a pool's thread has acquired
-            _newest_by_task[caller] = _link(self, _newest_by_task.get(caller))
+            key = weakref.ref(caller, _newest_by_task.pop)
+            _newest_by_task[key] = _link(self, _newest_by_task.get(key))
 
     @property
     def is_open(self) -> bool:
@@ -173,10 +173,11 @@ class _Link(NamedTuple):
 
 
 _newest: Final[ContextVar[_Link | None]] = ContextVar("holdfast watched uses", default=None)
-_newest_by_task: Final[weakref.WeakKeyDictionary[object | asyncio.Task[Any], _Link]] = (
-    weakref.WeakKeyDictionary()
-)
-"""The uses that were acquired for a task outside its context, as under `gather` or `to_thread`."""
+_newest_by_task: Final[dict[weakref.ref[object], _Link]] = {}
+"""The uses that were acquired for a task outside its context, as under `gather` or `to_thread`.
+
+Each key removes itself. A `WeakKeyDictionary` would add a function call to every statement of the process.
+"""
 
 
 def _link(use: WatchedUse, newest: _Link | None) -> _Link:
@@ -210,7 +211,7 @@ def _list_heads() -> list[_Link]:
     """Return the newest open link of each list of the current code."""
     heads = [_skip_ended(_newest.get())]
     if _newest_by_task and (task := find_running_task()) is not None:
-        heads.append(_skip_ended(_newest_by_task.get(task)))
+        heads.append(_skip_ended(_newest_by_task.get(weakref.ref(task))))
     return [each for each in heads if each is not None]
 
 

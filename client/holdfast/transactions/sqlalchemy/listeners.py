@@ -115,29 +115,26 @@ class SharedListeners:
 
     def __init__(self, owner: type) -> None:
         self._owner = owner
-        self._postponed: dict[str, Listener] = {}
+        self.postponed: Mapping[str, Listener] = {}
+        """The listeners that only the objects given to `extend_to` have, by event. Usually there are none."""
 
     def add(self, name: str, listener: Listener) -> None:
         """Add `listener` to the class, or postpone it."""
         with mutex.get():
             if has_listeners(self._owner, name):
                 # A copy, because other threads iterate over the dictionary.
-                self._postponed = self._postponed | {name: listener}
+                self.postponed = {**self.postponed, name: listener}
             else:
                 event.listen(self._owner, name, listener)
 
-    def is_postponed(self, name: str) -> bool:
-        """Return whether only the objects given to `extend_to` report the event `name`."""
-        return name in self._postponed
-
     def extend_to(self, target: Any) -> None:
         """Add the postponed listeners to one object, unless it has them."""
-        for name, listener in self._postponed.items():
+        for name, listener in self.postponed.items():
             ensure_listener(target, name, listener, wider=self._owner)
 
     def extend_to_existing(self) -> None:
         """Add the postponed listeners to the objects that `list_instances` finds."""
-        if self._postponed:
+        if self.postponed:
             for each in list_instances(self._owner):
                 self.extend_to(each)
 

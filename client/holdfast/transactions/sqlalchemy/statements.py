@@ -46,7 +46,7 @@ from holdfast.transactions.uses import has_open_uses
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import Connection
+    from sqlalchemy import Connection, RootTransaction
     from sqlalchemy.engine import ExceptionContext
     from sqlalchemy.orm import SessionTransaction
 
@@ -67,18 +67,20 @@ _locked_statement_listeners: Final[set[Callable[[Connection, object], None]]] = 
 
 _is_watching = False
 
-_statements: Final[weakref.WeakKeyDictionary[Connection, _TransactionWatch]] = (
-    weakref.WeakKeyDictionary()
-)
-"""The tracker of the latest transaction of each connection that a session has used."""
+_statements: Final[dict[weakref.ref[Connection], _TransactionWatch]] = {}
+"""The tracker of the latest transaction of each connection that a session has used.
+
+Each key removes itself. A `WeakKeyDictionary` would add function calls to every statement of the process.
+"""
 
 
 class _TransactionWatch(StatementWatch):
     """The tracker of one transaction. It reads statements only on demand, because most transactions never meet a Holdfast call."""
 
-    def __init__(self, connection: Connection) -> None:
-        _watch_dialect(connection)
-        name, transaction = connection.dialect.name, connection.get_transaction()
+    def __init__(self, connection: Connection, transaction: RootTransaction | None) -> None:
+        if _dialect_listeners.postponed:
+            _watch_dialect(connection)
+        name = connection.dialect.name
         sqlite = find_driver_connection(connection) if name == "sqlite" else None
         super().__init__("mysql" if name in _MYSQL_DIALECTS else name, sqlite)
         self.transaction: Final = transaction and weakref.ref(transaction)
@@ -118,7 +120,7 @@ def watch_statements(on_error: Callable[[ExceptionContext], Any]) -> None:
         for name in _STATEMENT_EVENTS:
             _dialect_listeners.add(name, _announce_statement)
         _dialect_listeners.add("handle_error", on_error)
-        if any(map(_dialect_listeners.is_postponed, _STATEMENT_EVENTS)):
+        if any(each in _dialect_listeners.postponed for each in _STATEMENT_EVENTS):
             # An engine that no session uses can write under a lock too, also in a transaction that is already open.
             listen_at_one_of(_watch_dialect, (Engine, "begin"), (Engine, "engine_connect"))
             _dialect_listeners.extend_to_existing()
@@ -141,7 +143,7 @@ def _announce_statement(_: object, statement: object, *details: Any) -> None:
     if has_open_uses():
         for listener in _locked_statement_listeners:
             listener(connection, statement)
-    if connection in _statements:
+    if weakref.ref(connection) in _statements:
         watch = find_watch(connection, unread_max=_UNREAD_STATEMENTS_MAX)
         watch.unread.append((statement, weakref.ref(context)))
         if connection.dialect.is_async and (task := find_running_task()) is not None:
@@ -154,13 +156,12 @@ def find_watch(
     connection: Connection, *, may_have_written: bool = True, unread_max: int = 0
 ) -> _TransactionWatch:
     """Return the tracker of the connection's transaction. `may_have_written` applies if the connection was not watched so far."""
-    watch = _statements.get(connection)
-    if (
-        watch is None
-        or (watch.transaction and watch.transaction()) is not connection.get_transaction()
-    ):
+    watch = _statements.get(weakref.ref(connection))
+    transaction = connection.get_transaction()
+    if watch is None or (watch.transaction and watch.transaction()) is not transaction:
         is_unknown = watch is None and may_have_written
-        watch = _statements[connection] = _TransactionWatch(connection)
+        watch = _TransactionWatch(connection, transaction)
+        _statements[weakref.ref(connection, _statements.pop)] = watch
         if is_unknown:
             watch.last_write = EARLIER_WRITE
     elif watch.unread[unread_max:]:
@@ -270,7 +271,7 @@ def finish_question(connection: Connection) -> None:
 
     SQLAlchemy sends neither statement after an exception, so the connection is discarded then.
     """
-    if (watch := _statements.get(connection)) is None:
+    if (watch := _statements.get(weakref.ref(connection))) is None:
         return
     watch.is_ending = True
     try:
@@ -340,7 +341,7 @@ def _remember_disconnect(error: Exception, connection: Connection) -> None:
 
 def restore_disconnect(context: ExceptionContext, connection: Connection) -> BaseException | None:
     """Return the exception that the application would get if `ask_postgresql` had not met the lost connection first, or None."""
-    if (watch := _statements.get(connection)) is None:
+    if (watch := _statements.get(weakref.ref(connection))) is None:
         return None
     first, watch.disconnect = watch.disconnect, None
     is_from_driver = isinstance(context.sqlalchemy_exception, exc.DBAPIError)
@@ -394,7 +395,7 @@ def note_failed_statement(
     context: ExceptionContext, connection: Connection, *, is_observed: bool
 ) -> None:
     """Forget a failed statement, and remember the failure if it may have rolled the transaction back."""
-    if (watch := _statements.get(connection)) is None:
+    if (watch := _statements.get(weakref.ref(connection))) is None:
         return
     watch.note_activity()
     unread, failed = watch.unread, context.execution_context

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, SessionTransactionOrigin
 
 from holdfast.locking.snapshots import find_caller
 from holdfast.runtime.threads import ClientThread
@@ -53,13 +53,12 @@ class ConnectionListener(Protocol):
 
 
 _SAVEPOINT_MODES: Final = ("create_savepoint", "conditional_savepoint")
+_OUTERMOST_ORIGINS: Final = (SessionTransactionOrigin.AUTOBEGIN, SessionTransactionOrigin.BEGIN)
 _FIRST_SESSION: Final = 1
 """The `hash_key` of the first session of a process."""
 
-_connections: Final[weakref.WeakKeyDictionary[Session, _References[Connection]]] = (
-    weakref.WeakKeyDictionary()
-)
-"""The connections that each session has used since `start_watching`. A session does not list them."""
+_connections: Final[dict[weakref.ref[Session], _References[Connection]]] = {}
+"""The connections that each session has used since `start_watching`. A session does not list them. Each key removes itself."""
 
 _commits: Final[weakref.WeakKeyDictionary[Session, _References[ConnectionListener]]] = (
     weakref.WeakKeyDictionary()
@@ -137,20 +136,22 @@ def _add_listeners() -> None:
     """Listen to all engines and sessions. Transactions come last, because everything in a tracked transaction must be seen."""
     watch_statements(note_error)
     _session_listeners.add("after_begin", _note_connection)
-    if _session_listeners.is_postponed("after_begin"):
+    if "after_begin" in _session_listeners.postponed:
         # No other event announces every session before its first connection, so this one cannot be postponed too.
         event.listen(Session, "after_transaction_create", _note_transaction)
         return
     _session_listeners.add("after_transaction_create", _note_transaction)
-    if _session_listeners.is_postponed("after_transaction_create"):
+    if "after_transaction_create" in _session_listeners.postponed:
         listen_at_one_of(_note_use, (Session, "before_attach"), (Session, "after_attach"))
 
 
 def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
-    if transaction.parent is None:
-        _session_listeners.extend_to(session)
-        _add_reference(_tracked, transaction)
-        _add_reference(_find_own_transactions(), transaction)
+    if transaction.origin in _OUTERMOST_ORIGINS:
+        if _session_listeners.postponed:
+            _session_listeners.extend_to(session)
+        own = _find_own_transactions()
+        own.add(weakref.ref(transaction, own.discard))
+        _tracked.add(weakref.ref(transaction, _tracked.discard))
         if not session.expire_on_commit:
             _note_unexpiring(session)
         _note_object(session)
@@ -186,6 +187,11 @@ def _note_use(session: Session, *_: object) -> None:
 
 def _add_reference[T](references: _References[T], item: T) -> None:
     references.add(weakref.ref(item, references.discard))
+
+
+def _add_connection(session: Session, connection: Connection) -> None:
+    known = _connections.setdefault(weakref.ref(session, _connections.pop), set())
+    known.add(weakref.ref(connection, known.discard))
 
 
 def _list_alive[T](references: _References[T]) -> list[T]:
@@ -228,7 +234,7 @@ def find_session_transaction(connection: Connection) -> SessionTransaction | Non
     for each in _older:
         # `connections` is new in SQLAlchemy 2.1.
         if _is_open(each) and connection in getattr(each, "connections", ()):
-            _add_reference(_connections.setdefault(each.session, set()), connection)
+            _add_connection(each.session, connection)
             _add_user(connection, each)
             return each
     return None
@@ -284,9 +290,9 @@ def report_connections(session: Session, listener: ConnectionListener) -> None:
 def _note_connection(
     session: Session, transaction: SessionTransaction, connection: Connection
 ) -> None:
-    if _session_listeners.is_postponed("after_transaction_create"):
+    if "after_transaction_create" in _session_listeners.postponed:
         _note_use(session)
-    _add_reference(_connections.setdefault(session, set()), connection)
+    _add_connection(session, connection)
     watch = find_watch(connection, may_have_written=connection in list_binds(session))
     if not transaction.nested:
         if watch.session_transactions:
@@ -323,13 +329,13 @@ def list_binds(session: Session) -> list[Any]:
 
 def list_open_connections(session: Session) -> list[Connection]:
     """Return the connections that the session has used or is bound to, and that are in a transaction."""
-    known = {*_list_alive(_connections.get(session, set())), *list_binds(session)}
+    known = {*_list_alive(_connections.get(weakref.ref(session), set())), *list_binds(session)}
     return [each for each in known if isinstance(each, Connection) and each.in_transaction()]
 
 
 def list_ended_connections(session: Session) -> list[Connection]:
     """Return the connections that the session has taken and still keeps, although their transactions have ended."""
-    own = {*_list_alive(_connections.get(session, set()))} - {*list_binds(session)}
+    own = {*_list_alive(_connections.get(weakref.ref(session), set()))} - {*list_binds(session)}
     return [each for each in own if not (each.closed or each.in_transaction())]
 
 

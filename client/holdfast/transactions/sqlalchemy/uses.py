@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from holdfast.transactions.statements import KeepingTransaction
     from holdfast.transactions.uses import WatchedUse
 
+_ORM: Final = "sqlalchemy.orm"
+
 
 class _Reporter(Protocol):
     """Reports the work of one transaction to the uses under which it runs."""
@@ -77,23 +79,20 @@ _reporters: Final[weakref.WeakKeyDictionary[object, _ConnectionReporter]] = (
 def start_watching() -> None:
     """Listen to the statements of all engines, and to all sessions if the ORM is imported. Every acquire calls this."""
     _watch_engines()
-    _load_sessions()
+    if _ORM in sys.modules:
+        _watch_sessions()
 
 
 def watch_use(use: WatchedUse) -> None:
     """Let the sessions that have unflushed changes at the end of `use` keep its lock."""
-    if (sessions := _load_sessions()) is not None:
-        sessions.watch_use(use)
+    if _ORM in sys.modules:
+        _watch_sessions().watch_use(use)
 
 
 @functools.cache
 def _watch_engines() -> None:
     report_locked_statements(_report_statement)
     watch_statements(note_error)
-
-
-def _load_sessions() -> _Sessions | None:
-    return _watch_sessions() if "sqlalchemy.orm" in sys.modules else None
 
 
 @functools.cache
@@ -108,8 +107,7 @@ def _report_statement(connection: Connection, statement: object) -> None:
     """Report a statement that is about to run under a lock."""
     if (transaction := connection.get_transaction()) is None:
         return  # a listener is preparing the connection
-    sessions = _load_sessions()
-    reporter = None if sessions is None else sessions.find_reporter(connection)
+    reporter = _watch_sessions().find_reporter(connection) if _ORM in sys.modules else None
     if reporter is None and (reporter := _reporters.get(transaction)) is None:
         reporter = _reporters[transaction] = _ConnectionReporter(connection)
     reporter.note_statement()
