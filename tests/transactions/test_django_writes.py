@@ -272,7 +272,7 @@ print(worker.exitcode)
 @pytest.mark.slow
 def test_worker_that_is_forked_under_a_lock_can_commit():
     command = [sys.executable, "-c", FORKING_PROGRAM]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=50, check=True)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=50, check=True)  # noqa: S603 - our own program
     assert done.stdout == "0\n", done.stderr
 
 
