@@ -57,8 +57,15 @@ STYLES_BY_STORE = {"mysql": ("blocking",), "mariadb": ("async",)}
 """The two servers run the same code of the client, so they share the two styles of calling it."""
 VARIANTS = {"mariadb": "mysql", "sharded": "redis", "valkey": "redis", "plain": "cluster"}
 """Each of these stores shares nearly all code with another, which stands for it in the gate."""
-MODULE_FOR_ALL_VARIANTS = "test_locks.py"
-"""The module that the gate runs on the variants too."""
+TESTS_FOR_ALL_VARIANTS = (
+    "test_exclusive_lock_has_one_holder_under_contention",
+    "test_later_grant_has_a_higher_fencing_token_whatever_its_key_or_client",
+    "test_waiters_are_granted_in_the_order_of_their_arrival",
+    "test_expired_holder_loses_lock_and_successor_sees_expiry",
+    "test_multi_key_acquire_is_all_or_nothing",
+    "test_locks_are_listed_by_key_in_pages",
+)
+"""The tests of `test_locks.py` that the gate runs on the variants too."""
 NOT_INSTALLED_FOR_GATE = ("valkey",)
 KEEPING_RECORDS = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster", "plain")
 """Those that have `once`."""
@@ -86,7 +93,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     def build_marks(store: str, style: str | None = None) -> list[pytest.MarkDecorator]:
         marks = [pytest.mark.needs(NEEDS[store])] if store in NEEDS else []
         has_stand_in = VARIANTS.get(store) in names
-        is_spare = has_stand_in and metafunc.definition.path.name != MODULE_FOR_ALL_VARIANTS
+        is_spare = has_stand_in and metafunc.definition.name not in TESTS_FOR_ALL_VARIANTS
         if is_spare or store in NOT_INSTALLED_FOR_GATE or (store, style) in SECOND_STYLES:
             marks.append(pytest.mark.release)
         elif store in SAMPLED and {"memory", "sqlite"} <= set(names):

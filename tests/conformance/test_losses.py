@@ -29,7 +29,7 @@ from kit.waiting import block_until
 
 from .shop import EITHER_CLIENT, find_pause, lose, run_suite
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.timeout(120), pytest.mark.sampled("is_live", per_file=True)]
 
 FAST = ("fsync=off",)
 TABLES = [each.name for each in tables.TABLES]

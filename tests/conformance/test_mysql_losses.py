@@ -18,6 +18,8 @@ from kit.waiting import block_until
 
 from .shop import EITHER_CLIENT, OPERATOR, Shop, find_pause, lose, run_suite
 
+pytestmark = pytest.mark.sampled("is_live", per_file=True)
+
 STORES = tuple(SERVERS)
 NAMES = ["holdfast_shares", *(each.name for each in mysql_tables.TABLES)]
 DROP_ALL = f"DROP TABLE {', '.join(NAMES)};"

@@ -29,7 +29,7 @@ from kit.waiting import block_until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("shop_on_each_store", per_file=True)]
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guide" / "frameworks.md"
@@ -589,6 +589,7 @@ def test_daily_job_has_one_key_for_each_day_of_a_year(zone: str) -> None:
         assert list_ticks(trigger, expected[0], expected[-1]) == expected, at
 
 
+@pytest.mark.sampled("minutes")
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.parametrize("minutes", ["0", "*/15"], ids=["hourly", "quarterly"])
 def test_frequent_job_has_a_key_for_each_real_tick_when_the_clocks_change(zone, minutes) -> None:

@@ -12,6 +12,8 @@ from django.utils.text import format_lazy
 if TYPE_CHECKING:
     from conftest import Guard
 
+pytestmark = pytest.mark.sampled("guard", per_file=True)
+
 Fence = enum.Enum("Fence", {"LATEST": 9}, type=int)
 HTTP_GRANT = {"token": 1, "fence": 1, "keys": ["k"], "mode": "exclusive", "session": "s"}
 

@@ -27,7 +27,7 @@ from holdfast.fencing.statements import render_statement
 if TYPE_CHECKING:
     from conftest import Guard, OnDatabase
 
-pytestmark = pytest.mark.sampled("guard", "guarded")
+pytestmark = pytest.mark.sampled("guard", "guarded", per_file=True)
 
 
 def test_lower_token_raises_a_stale_error_that_names_it_and_the_highest_token_seen(

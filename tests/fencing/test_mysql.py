@@ -19,6 +19,8 @@ from kit.mysql import BOTH, to_sqlalchemy_url
 if TYPE_CHECKING:
     from holdfast_jepsen.servers.mysql import MysqlServer
 
+pytestmark = pytest.mark.sampled("server", per_file=True)
+
 GUARD = DbapiGuard(pymysql)
 
 

@@ -6,7 +6,8 @@ A test that is marked `release` is in the tier `release`, which `.ci/run` runs o
 The mark `sampled` thins out a matrix. It names the parameters that only vary the setting of a test, such as its store. Of the
 marked cases of one test in the tier `full`, a sample stays there, and the others move to the tier `release`. The sample has every
 value of each named parameter, and every combination of the other parameters. So each case still runs in some setting, and each
-setting runs some case.
+setting runs some case. With `per_file=True`, the marked tests of a file share one sample, so a test that has no other parameters
+runs in one setting only.
 
 `--tier` selects one tier. Without it every test runs, so that any printed id can be passed to pytest.
 """
@@ -40,11 +41,11 @@ def list_covered_values(case: pytest.Function) -> set[tuple[str, str]]:
     parameters = case.callspec.params
     others = [value for name, value in parameters.items() if name not in named]
     covered = {(name, repr(value)) for name, value in parameters.items() if name in named}
-    return covered | {("the others", repr(others))}
+    return covered | {("the others", repr((case.nodeid.partition("[")[0], others)))}
 
 
 def list_spare_cases(cases: list[pytest.Function]) -> list[pytest.Function]:
-    """Choose a sample of the cases of one test, and return the remaining ones.
+    """Choose a sample of the cases of one test or file, and return the remaining ones.
 
     Each step takes the case that adds the most values. Among equals it takes the one with the least used values, so that the
     settings share the work.
@@ -65,13 +66,15 @@ def list_spare_cases(cases: list[pytest.Function]) -> list[pytest.Function]:
 
 def move_spare_cases_to_release(items: list[pytest.Item]) -> None:
     """Mark as `release` the cases that the samples of their tests do not need."""
-    cases_by_test: defaultdict[str, list[pytest.Function]] = defaultdict(list)
+    cases_by_sample: defaultdict[str, list[pytest.Function]] = defaultdict(list)
     for item in items:
         if not isinstance(item, pytest.Function) or not hasattr(item, "callspec"):
             continue
-        if item.get_closest_marker("sampled") and find_tier(item) == "full":
-            cases_by_test[item.nodeid.partition("[")[0]].append(item)
-    for cases in cases_by_test.values():
+        marks = list(item.iter_markers("sampled"))
+        if marks and find_tier(item) == "full":
+            is_per_file = any(mark.kwargs.get("per_file") for mark in marks)
+            cases_by_sample[item.nodeid.partition("::" if is_per_file else "[")[0]].append(item)
+    for cases in cases_by_sample.values():
         for case in list_spare_cases(cases):
             case.add_marker("release")
 

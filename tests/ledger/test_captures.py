@@ -20,7 +20,7 @@ from holdfast_ledger import (
     RefundRefused,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.sampled("target")]
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("target", per_file=True)]
 
 ORDER: dict[str, Any] = {
     "payment": "p",

@@ -15,6 +15,8 @@ import pytest
 from holdfast.fencing import Stale
 from holdfast_ledger import Duplicate, Ledger
 
+pytestmark = pytest.mark.sampled("target", per_file=True)
+
 WRITERS = 6
 PAYMENTS = 25
 KEYS = ("k/0", "k/1", "k/2")

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
+pytestmark = pytest.mark.sampled("target", per_file=True)
+
 KEY = "payments/1234/collect"
 COMMIT = b"COMMIT\0"
 """The statement alone: READ COMMITTED has the word too."""

@@ -10,6 +10,8 @@ from holdfast_ledger import CaptureRefused, Duplicate, Ledger
 from kit.late_commits import commit_unseen_before
 from kit.mysql import BOTH
 
+pytestmark = pytest.mark.sampled("ledger", per_file=True)
+
 ORDER = {"payment": "p-1", "customer": "ann", "amount": 100, "currency": "EUR", "fence": 1}
 
 

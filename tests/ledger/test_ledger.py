@@ -23,7 +23,7 @@ from kit.mysql import to_sqlalchemy_url
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.sampled("target")
+pytestmark = pytest.mark.sampled("target", per_file=True)
 
 KEY = "payments/1234/collect"
 

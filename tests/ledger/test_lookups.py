@@ -18,6 +18,8 @@ from holdfast_ledger import AsyncLedger, Ledger, NotCaptured
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.sampled("target", per_file=True)
+
 Name = enum.Enum("Name", {"OTHER": "abc"}, type=str)
 Number = enum.Enum("Number", {"OTHER": 17}, type=int)
 Plain = enum.Enum("Plain", {"OTHER": "abc"})

@@ -27,6 +27,8 @@ from holdfast_ledger.schema import metadata
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.sampled("target", per_file=True)
+
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 RELEASES = ("first", "second", "third")

@@ -20,6 +20,8 @@ from kit.mysql import BOTH, set_globally, to_sqlalchemy_url
 if TYPE_CHECKING:
     from holdfast_jepsen.servers.mysql import MysqlServer
 
+pytestmark = pytest.mark.sampled("server", per_file=True)
+
 ORDER: dict[str, Any] = {"payment": "p-1", "customer": "größe", "amount": 1999, "currency": "EUR"}
 WORKERS = 8
 

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
 
+pytestmark = pytest.mark.sampled("target", per_file=True)
+
 ORDER: dict[str, Any] = {
     "payment": "p-1",
     "customer": "7",

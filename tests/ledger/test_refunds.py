@@ -20,6 +20,8 @@ from holdfast_ledger import (
     Unbalanced,
 )
 
+pytestmark = pytest.mark.sampled("target", per_file=True)
+
 ORDER: dict[str, Any] = {"payment": "p", "customer": "c", "currency": "EUR", "fence": 1}
 
 

@@ -23,7 +23,7 @@ from holdfast_ledger import (
     Unbalanced,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.sampled("target")]
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("target", per_file=True)]
 
 PAYMENT: dict[str, Any] = {"payment": "p", "fence": 1}
 ORDER: dict[str, Any] = PAYMENT | {"customer": "c", "currency": "EUR"}

@@ -23,6 +23,8 @@ from kit.mysql import BOTH, to_sqlalchemy_url
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+pytestmark = pytest.mark.sampled("site", per_file=True)
+
 ROOT = Path(__file__).parents[2]
 FIXTURES = ROOT / "tests" / "fixtures" / "ledger"
 ORDER: dict[str, Any] = {"customer": "größe", "amount": 5, "currency": "EUR", "fence": 20}

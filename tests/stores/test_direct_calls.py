@@ -156,6 +156,7 @@ def test_acquire_that_must_wait_keeps_its_place_and_is_granted_on_the_event_loop
     assert hf.list_locks().locks == ()
 
 
+@pytest.mark.sampled("url", "error")
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError])
 def test_exception_of_a_signal_handler_at_any_step_reaches_the_caller_and_strands_no_lock(

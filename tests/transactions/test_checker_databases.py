@@ -19,7 +19,7 @@ from testing.fake_shop import AMOUNT, PaymentShop
 
 from .test_transactions import AlchemyDatabase, DjangoDatabase, translate_to_mysql
 
-pytestmark = [pytest.mark.slow, pytest.mark.sampled("database")]
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("database", per_file=True)]
 
 MARK = "INSERT INTO seen VALUES (1) ON CONFLICT DO NOTHING RETURNING id"
 CREDIT = f"INSERT INTO credits VALUES ({AMOUNT})"  # noqa: S608 - a constant

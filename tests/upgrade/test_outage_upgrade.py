@@ -26,6 +26,7 @@ async def read_level(api, name):
     return (await api.get(name, "/v1/cluster/node"))["format_levels"]["current"]
 
 
+@pytest.mark.sampled("is_one_down")
 @pytest.mark.parametrize("is_one_down", [False, True], ids=["all-nodes", "one-node-down"])
 @pytest.mark.parametrize(("level", "release"), kept.RELEASES)
 async def test_nodes_serve_the_locks_in_the_directories_of_an_earlier_release(

@@ -89,6 +89,7 @@ async def workers(sources, address):
         yield started
 
 
+@pytest.mark.sampled("store", "creator")
 @pytest.mark.parametrize("creator", ["previous", "current"])
 @pytest.mark.parametrize("store", STORES)
 async def test_workers_of_both_releases_exclude_each_other(store, workers, tmp_path):

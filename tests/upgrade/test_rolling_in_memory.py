@@ -176,6 +176,7 @@ def test_node_downgraded_after_level_raise_stops_with_error() -> None:
     upgrade.until(lambda: upgrade.cluster.completed_operations > done)
 
 
+@pytest.mark.sampled("level")
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [10, 11])
 @pytest.mark.parametrize(("seed", "workload"), [(1, "hot-key"), (2, "queue"), (3, "several-keys")])

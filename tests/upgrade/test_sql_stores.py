@@ -10,7 +10,7 @@ import pytest
 
 import holdfast
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("client", per_file=True)]
 
 STORES = Path(__file__).parents[1] / "fixtures" / "stores"
 SERVERS = [

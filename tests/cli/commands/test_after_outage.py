@@ -21,7 +21,7 @@ from holdfast.cli.run import lock_runner
 from holdfast.stores.memory import store
 from kit.command import run, run_for_json
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("shop", per_file=True)]
 
 SIGNED = ("--reason", "outage", "--operator", "olga")
 on_every_store = pytest.mark.parametrize("shop", ["memory", "sqlite"], indirect=True)

@@ -12,6 +12,8 @@ from click.testing import CliRunner
 import holdfast
 from holdfast.cli.app import command
 
+pytestmark = pytest.mark.sampled("endpoints", per_file=True)
+
 CLUSTER = pytest.param("cluster_endpoints", marks=pytest.mark.needs("node_processes"))
 cluster_only = pytest.mark.parametrize("endpoints", [CLUSTER], indirect=True)
 

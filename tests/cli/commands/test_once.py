@@ -17,7 +17,7 @@ from holdfast.sessions.session import Session
 from kit.command import run
 from kit.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("endpoints", per_file=True)]
 
 STORES = [
     pytest.param("cluster_endpoints", marks=pytest.mark.needs("node_processes")),

@@ -73,7 +73,7 @@ def _wait_callback() -> Iterator[None]:
     [
         ("keep_the_lock", "psycopg2"),
         pytest.param("repeat_a_call", "psycopg2 engine", marks=pytest.mark.release),
-        ("repeat_a_call", "psycopg2 callback"),
+        pytest.param("repeat_a_call", "psycopg2 callback", marks=pytest.mark.release),
         pytest.param("repeat_a_call", "psycopg2 late-callback", marks=pytest.mark.release),
         ("repeat_a_call", "psycopg preloaded"),
         pytest.param("repeat_a_booking", "psycopg2", marks=pytest.mark.release),

@@ -177,6 +177,7 @@ async def test_renewal_with_the_default_ttl_is_not_hedged_during_an_election():
     assert network.sent == ["a"]
 
 
+@pytest.mark.sampled("silent")
 @pytest.mark.parametrize("ttl", [1.0, 2.0, 3.0, 4.0, 5.0, 10.0, 30.0, 3600.0])
 @pytest.mark.parametrize("silent", [1, 2, 3])
 async def test_renewal_passes_silent_nodes_before_its_lease_is_at_risk_or_as_fast_as_without_a_margin(

@@ -95,6 +95,7 @@ async def decorated(hf: holdfast.AsyncClient) -> None:
 STORIES = [block, block_of_its_own_session, plain_calls, wait_for_around_the_call, decorated]
 
 
+@pytest.mark.sampled("setting")
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", [fresh, warm, contended, losing])
 @pytest.mark.parametrize("story", STORIES)

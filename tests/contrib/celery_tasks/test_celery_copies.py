@@ -17,6 +17,8 @@ from holdfast.contrib.celery import ATTEMPTS_HEADER, WAITS_HEADER, LockedTask, O
 
 from .test_celery_outcomes import KEY, payments
 
+pytestmark = pytest.mark.sampled("on_each_store", per_file=True)
+
 __all__ = ["payments"]
 
 WITHIN_SECONDS = 50

@@ -15,6 +15,8 @@ from kit.waiting import block_until
 from .test_celery_copies import deliver, run_original
 from .test_celery_outcomes import KEY, layer, payments
 
+pytestmark = pytest.mark.sampled("on_each_store", per_file=True)
+
 __all__ = ["payments"]
 
 REDELIVERY = {"delivery_info": {"redelivered": True}}

@@ -323,6 +323,7 @@ def test_recipe_covers_every_request_and_skips_covered_work(play) -> None:
         play(story)
 
 
+@pytest.mark.release  # it tests the stories, not the recipe
 @pytest.mark.parametrize(("play", "mistake"), CONTROLS)
 def test_control_with_a_mistake_loses_a_request_or_repeats_work(play, mistake: str) -> None:
     fault = "covered work runs again" if mistake == "never skips" else "a request is lost"

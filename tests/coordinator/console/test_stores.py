@@ -37,6 +37,7 @@ ONLY_OF_RECORDS = re.compile(r"closed key|once\(\)|in doubt|record|result|resolv
 pytestmark = [
     pytest.mark.timeout(240),  # the first one starts the browser and a server
     pytest.mark.asyncio(loop_scope="session"),
+    pytest.mark.sampled("store", per_file=True),
 ]
 
 

@@ -101,6 +101,17 @@ def test_sample_keeps_each_case_and_each_store_in_the_gate(tmp_path, options, ex
 
 
 @pytest.mark.slow
+def test_sample_of_a_file_keeps_each_case_of_each_test_and_shares_out_the_stores(tmp_path):
+    suite = MATRIX.replace('sampled("store")', 'sampled("store", per_file=True)')
+    assert list_passed(run_suite(tmp_path, "--tier=full", suite=suite)) == [
+        "test_matrix[a-mysql]",
+        "test_matrix[b-redis]",
+        "test_matrix[c-mysql]",
+        "test_single[redis]",
+    ]
+
+
+@pytest.mark.slow
 def test_summary_lists_only_tests_that_exceed_the_time_limit_of_their_speed_tier(tmp_path):
     lines = run_suite(tmp_path, conftest="from kit import tiers\ntiers.BUDGET_SECONDS['fast'] = 0")
     assert sorted(line.partition("::")[2] for line in lines if " allows " in line) == FAST

@@ -19,7 +19,7 @@ from holdfast.stores.sql.calls import acquires
 from holdfast.stores.sql.postgresql.fast_path import PostgresLocks
 from kit.waiting import block_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("url", per_file=True)]
 
 
 @pytest.fixture

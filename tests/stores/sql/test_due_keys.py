@@ -19,7 +19,7 @@ from holdfast.table.entities import Closure, DoubtDetails
 from kit.waiting import until
 from stores.sql.sweeps import run_round
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("url", per_file=True)]
 
 RIPE_MS, LATER_MS = 1_000, 2**50
 on_postgres = pytest.mark.parametrize(

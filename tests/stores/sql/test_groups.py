@@ -24,7 +24,7 @@ from holdfast.testing.clock import VirtualClock, VirtualTime
 from kit.waiting import block_until, until
 from stores.sql.sweeps import run_round
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("url", per_file=True)]
 
 SHORT, LONG, WRITER = "the-short-session", "the-long-session", "the-writer-session"
 IS_GROUP = sessions.c.id.startswith("!group")

@@ -18,6 +18,8 @@ from holdfast.once.backlog import LoadMeter
 from holdfast.protocol.cluster.node_report import Backlog
 from holdfast.stores.sql.schema.tables import sessions
 
+pytestmark = pytest.mark.sampled("url", per_file=True)
+
 AGE, UNCOVERED = "holdfast_reconciler_age_seconds", "holdfast_keys_without_reconciler"
 
 

@@ -12,6 +12,8 @@ from holdfast.stores.sql.dialect import DIALECTS
 from kit.late_commits import commit_unseen_before
 from kit.mysql import BOTH
 
+pytestmark = pytest.mark.sampled("url", per_file=True)
+
 KEY = "users/1"
 RECORD = PortableRecord(KEY, None, '"receipt"', 600_000)
 

@@ -10,7 +10,7 @@ import pytest
 from holdfast.stores.sql.calls import reads
 from stores.sql.counted_work import list_closed, list_locks, name_keys, open_counted_store
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("store", per_file=True)]
 
 OTHER_ROWS = 3_000
 """The rows of each kind that a listing must not read. A test adds them twice."""

@@ -9,6 +9,8 @@ import holdfast
 from kit.mysql import BOTH, EPHEMERAL, SERVERS, set_globally, to_sqlalchemy_url
 from kit.payments import KEY, OPERATOR, PAID, Shop
 
+pytestmark = pytest.mark.sampled("server", per_file=True)
+
 REMEDY = r"Set innodb_flush_log_at_trx_commit=1, and sync_binlog=1 .*\?assume_safe=true"
 
 

@@ -34,6 +34,8 @@ from kit.proxy import Proxy
 from kit.waiting import block_until
 from stores.sql.sweeps import run_round
 
+pytestmark = pytest.mark.sampled("server", per_file=True)
+
 
 @pytest.fixture(params=BOTH)
 def server(request):

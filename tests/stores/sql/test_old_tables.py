@@ -29,7 +29,7 @@ from kit.command import run
 from kit.mysql import to_sqlalchemy_url
 from kit.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("site", per_file=True)]
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
 FIRST, THIRD, BEFORE_SHARES = "sql/first", "sql/third", "stores/0.5.0"

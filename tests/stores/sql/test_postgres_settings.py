@@ -12,6 +12,8 @@ from holdfast.stores.sql.postgresql.poolers import explain_refused_parameter
 from holdfast.stores.sql.runner.database import Database
 from kit.pgbouncer import PgBouncer
 
+pytestmark = pytest.mark.sampled("driver", per_file=True)
+
 TEXT = "\\x4142 \\ ' é 支付"
 
 

@@ -40,7 +40,7 @@ from holdfast_ledger.database import TCP_TIMEOUT_MS
 from kit.pgbouncer import PgBouncer
 from kit.waiting import block_until, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("driver", per_file=True)]
 
 PAGE = Path(__file__).parents[3] / "docs" / "operations" / "postgresql.md"
 ORDER = {"payment": "p-1", "customer": "c", "amount": 100, "currency": "EUR"}

@@ -14,6 +14,8 @@ from holdfast.table.operations import Attempt
 from kit.mysql import BOTH, SERVERS
 from stores.sql.sweeps import run_batch
 
+pytestmark = pytest.mark.sampled("store", per_file=True)
+
 SESSION = "the-holder-session"
 ON_POSTGRES = pytest.mark.needs("postgres_server")
 

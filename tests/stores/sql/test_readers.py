@@ -12,6 +12,8 @@ import holdfast
 from holdfast.stores.sql.losses.markers import RESERVED_SESSION
 from kit.command import run, run_for_json
 
+pytestmark = pytest.mark.sampled("url", per_file=True)
+
 READS = ("ls", "show doubt", "closed", "status", "doctor", "verification", "records export")
 HARMS = {
     "marker_deleted": [f"DELETE FROM holdfast_requests WHERE session = '{RESERVED_SESSION}'"],  # noqa: S608 - a constant

@@ -13,6 +13,8 @@ import holdfast
 from holdfast.stores.sql.postgresql import encodings
 from holdfast_ledger import Ledger
 
+pytestmark = pytest.mark.sampled("driver", per_file=True)
+
 BROKEN_BAR, WIDE_BAR = "a\N{BROKEN BAR}b", "a\N{FULLWIDTH BROKEN BAR}b"
 CAUSE = r"U\+00A6.*U\+FFE4.*UTF-8"
 DRIVERS = pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("url", per_file=True)]
 
 HOLDER, OTHER = "the-holder-session", "the-other-session"
 

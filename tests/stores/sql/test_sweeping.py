@@ -33,7 +33,7 @@ from holdfast.testing.clock import VirtualClock, VirtualTime
 from kit.waiting import block_until, until
 from stores.sql.sweeps import create_sweeper, make_due, run_batch, run_round
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("url", per_file=True)]
 
 RETAINED, ROWS = 10, 8
 LIVE = "the-live-session"

@@ -360,7 +360,9 @@ def _shielded_run(seed: int, *, seconds: int = 30) -> tuple[int, int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(each, marks=pytest.mark.release) for each in range(4, 12))]
+)
 def test_applied_entries_survive_random_partitions_delays_and_power_losses(seed: int) -> None:
     """Under random partitions, delays and power losses, all nodes must apply the same sequence of Raft log entries.
 

@@ -150,7 +150,9 @@ def run(seed: int, *, rounds: int = 120) -> Unreliable:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(each, marks=pytest.mark.release) for each in range(4, 16))]
+)
 def test_applied_entries_survive_repeated_cluster_wide_power_cuts(seed: int) -> None:
     nodes = run(seed)
     assert nodes.all_cuts > 2

@@ -185,6 +185,7 @@ DAMAGE: dict[str, Callable[[SnapshotChunk], Message]] = {
 }
 
 
+@pytest.mark.sampled("seed")
 @pytest.mark.parametrize("how", DAMAGE)
 @pytest.mark.parametrize("seed", range(3))
 def test_transfer_recovers_from_lost_or_corrupt_chunks(how: str, seed: int) -> None:

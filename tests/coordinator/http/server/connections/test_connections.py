@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from ..conftest import Caller
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("_asyncio_loop_factory", per_file=True)]
 
 HERE, THERE = "127.0.0.1", "127.0.0.2"
 """Two addresses of loopback: two peers."""

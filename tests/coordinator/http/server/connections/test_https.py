@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
     from pathlib import Path
 
+pytestmark = pytest.mark.sampled("_asyncio_loop_factory", per_file=True)
+
 LONG_AGO = {
     "not_before": datetime(2019, 1, 1, tzinfo=UTC),
     "not_after": datetime(2020, 1, 1, tzinfo=UTC),

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
+pytestmark = pytest.mark.sampled("_asyncio_loop_factory", per_file=True)
+
 HERE, THERE = "127.0.0.1", "127.0.0.2"
 
 

@@ -34,7 +34,7 @@ from .test_https import issue
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("_asyncio_loop_factory", per_file=True)]
 
 PATIENCE_SECONDS = 60
 ACQUIRE = json.dumps({"key": "k", "ttl_ms": 10_000})
