@@ -497,7 +497,7 @@ class AsyncClient(ClusterCalls):
 
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> R:
-                await once.transaction.warn_of_blocking_caller()
+                await once.transaction.check_blocking_caller()
                 await self._current_core().acquirer.wait_for_free_place(once.wait_seconds)
                 with once.begin_call(args, kwargs, self) as flow:
                     result: R = await run_flow(flow, self)
@@ -534,7 +534,7 @@ class AsyncClient(ClusterCalls):
         from holdfast.once import find_once_function
 
         once, leading = find_once_function(function, is_async=True)
-        await once.transaction.warn_of_blocking_caller()
+        await once.transaction.check_blocking_caller()
         await self._current_core().acquirer.wait_for_free_place(once.wait_seconds)
         with once.begin_call((*leading, *args), kwargs, self, is_settling=True) as flow:
             result: R | NotDone = await run_flow(flow, self)

@@ -198,6 +198,8 @@ class AttemptOptions(LockOptions):
     """The hold of an earlier call with the same key, which this call enters instead of acquiring that key."""
     owners: frozenset[int] = frozenset()
     """The ids of the call's database sessions and connections. It may use the keys that their transactions keep, on any thread."""
+    names_session: bool = False
+    """Whether `transaction=` names a session. The call then uses no lock that only its thread or task shows to be its own."""
 
     def __post_init__(self) -> None:
         """Skip the checks, which ran when the function was decorated."""

@@ -571,9 +571,7 @@ def test_idle_connection_that_has_committed_does_not_keep_the_key(timed):
             collect("o", Session(connection))
             cluster.advance_sync(20)
             assert shop.state() == "held"
-        cluster.advance_sync(10)
-        block_until(lambda: shop.state() == "in_doubt")
-    assert shop.state() == "done"
+        assert shop.state() == "done"
 
 
 async def test_async_session_frees_a_key_before_any_kind_of_rollback_returns(locks, postgres_url):

@@ -184,10 +184,11 @@ def test_book_that_commits_and_then_reads_an_unnamed_session_finishes_the_key(sh
 @only_alchemy
 def test_writes_of_another_request_that_began_on_this_thread_do_not_fail_a_booking(shop, provider):
     with Session(shop.database.engine) as other:
+        other_request = contextvars.Context()
         collect = define_without_session(
-            shop, provider, lambda: other.execute(text(INSERT.format("x")))
+            shop, provider, lambda: other_request.run(other.execute, text(INSERT.format("x")))
         )
-        contextvars.Context().run(other.connection)
+        other_request.run(other.connection)
         assert contextvars.Context().run(collect, "o", 5) == PAID
 
 

@@ -98,6 +98,8 @@ def test_book_may_read_after_its_commit_but_a_hidden_write_is_quoted(shop, datab
     with pytest.raises(TypeError, match="uncommitted changes") as raised:
         define_payment(shop.hf, lambda: run_after_commit(write))("p")
     assert repr(write) in str(raised.value)
+    assert shop.state("p") == "held"
+    session.remove()
     assert (shop.state(), shop.state("p")) == ("done", "in_doubt")
 
 

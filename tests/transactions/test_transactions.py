@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import sqlite3
 import unittest
@@ -354,15 +355,35 @@ def test_transaction_false_stores_at_once(shop, caplog):
 
 
 @only_django
-def test_autocommit_off_stores_at_once_and_warns_once(shop, caplog):
+def test_autocommit_off_refuses_the_call_before_anything_runs(shop):
     collect = shop.define()
     transaction.set_autocommit(False, shop.database.alias)
-    collect("o")
-    with shop.database.begin():
-        collect("p")
-    assert shop.state("o") == shop.state("p") == "done"
-    (warning,) = warnings_in(caplog)
-    assert "autocommit is off" in warning
+    for call in (collect, functools.partial(shop.hf.settle, collect)):
+        with pytest.raises(holdfast.Unsuitable, match="autocommit is off"):
+            call("o")
+        with pytest.raises(holdfast.Unsuitable, match="autocommit is off"), shop.database.begin():
+            call("o")
+    assert shop.totals() == (0, 0, None)
+    shop.define(transaction=False)("o")
+    assert shop.totals() == (1, 1, "done")
+
+
+@only_django
+def test_autocommit_that_the_handler_turns_off_leaves_the_doubt_to_a_later_reconcile(shop):
+    @shop.hf.once(KEY, recover=shop.book, verify=False)
+    def collect(order: str) -> dict:
+        transaction.set_autocommit(False, shop.database.alias)
+        return shop.book(order)
+
+    with pytest.raises(holdfast.Unsuitable, match="is not done"):
+        collect("o")
+    with pytest.raises(holdfast.Unsuitable, match="has not run"):
+        shop.hf.reconcile(collect, older_than=0)
+    transaction.rollback(shop.database.alias)
+    transaction.set_autocommit(True, shop.database.alias)
+    assert shop.totals() == (0, 0, "in_doubt")
+    shop.hf.reconcile(collect, older_than=0)
+    assert shop.totals() == (0, 1, "done")
 
 
 @only_django
@@ -382,37 +403,32 @@ def test_django_test_case_stores_at_once(shop):
     assert shop.state("o") == shop.state("p") == "done"
 
 
-async def test_async_function_in_atomic_on_the_event_loop_stores_at_once(
-    locks, caplog, monkeypatch
-):
+async def test_async_function_in_atomic_on_the_event_loop_is_refused(locks, monkeypatch):
     async def collect(order: str) -> str:
         return "paid"
 
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "true")
     async with holdfast.connect(locks.address) as hf:
-        with transaction.atomic():
+        with transaction.atomic(), pytest.raises(holdfast.Unsuitable, match="`async def` inside"):
             await hf.once(KEY)(collect)("o")
-        assert (await hf.read_lock("orders/o/collect")).closed.by == "done"
+        assert (await hf.read_lock("orders/o/collect")).closed is None
     connections["default"].connection.close()
     del connections["default"]
-    assert "`async def` inside Django's atomic()" in caplog.text
 
 
-def test_async_function_under_atomic_warns_once(locks, caplog):
+def test_async_function_under_atomic_is_refused_unless_it_waits_for_nothing(locks):
     async def collect(order: str) -> str:
         return "paid"
 
-    async def view(*orders):
+    async def view(order, **options):
         async with holdfast.connect(locks.address) as hf:
-            once = hf.once(KEY)(collect)
-            return [await once(each) for each in orders]
+            return await hf.once(KEY, **options)(collect)(order)
 
-    async_to_sync(view)("o")
-    assert not warnings_in(caplog)
+    assert async_to_sync(view)("o") == "paid"
     with transaction.atomic():
-        assert async_to_sync(view)("p", "q") == ["paid", "paid"]
-    (warning,) = warnings_in(caplog)
-    assert "`async def` inside Django's atomic()" in warning
+        with pytest.raises(holdfast.Unsuitable, match="`async def` inside Django's atomic"):
+            async_to_sync(view)("p")
+        assert async_to_sync(view)("p", transaction=False) == "paid"
 
 
 @pytest.mark.parametrize(("option", "state"), [(True, "held"), (False, "done")])
@@ -455,20 +471,6 @@ def test_failed_commit_of_session_leaves_the_doubt(shop):
     with pytest.raises(ViewFailed), shop.database.begin():
         shop.define()("o")
     assert shop.state() == "in_doubt"
-
-
-@only_alchemy
-@pytest.mark.parametrize("way", ["session", "scoped", "connection"])
-def test_argument_in_transaction_without_the_option_warns_once(shop, way, caplog):
-    collect = shop.hf.once(KEY, payload="order")(lambda order, db: order)
-    scoped = shop.database.session
-    collect("idle", scoped())
-    assert not warnings_in(caplog)
-    given = {"session": scoped(), "scoped": scoped, "connection": scoped.connection()}[way]
-    collect("o", given)
-    collect("p", given)
-    (warning,) = warnings_in(caplog)
-    assert "its argument 'db' is in a transaction" in warning
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from holdfast.once.serialization.results import ResultCodec
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
+    from holdfast.transactions.handlers import HandlerWatch, WrittenTransaction
     from holdfast.transactions.sqlalchemy.selection import Selection
     from holdfast.transactions.statements import CommitClient
 
@@ -85,6 +86,7 @@ class OnceCall:
         "function",
         "has_run_body",
         "hold",
+        "inherited",
         "is_declined",
         "keeps_user_error",
         "kept",
@@ -92,6 +94,7 @@ class OnceCall:
         "options",
         "selection",
         "user_error",
+        "watch",
         "write_checks",
     )
 
@@ -115,6 +118,11 @@ class OnceCall:
         """The position among the watched statements at which the user's first function began."""
         self.write_checks: list[Callable[[], object]] = []
         """Functions that tell whether the body or `recover` has written in a transaction of the caller."""
+        self.watch: HandlerWatch | None = None
+        """The watch of the writes through SQLAlchemy, from the user's first function on."""
+        self.inherited: list[tuple[WrittenTransaction, Callable[[], bool]]] = []
+        """The transactions that have uncommitted rows of an earlier call with this key, which `recover` may find.
+        Each has a poll for its end."""
         self.kept: commits.KeptAttempt | None = None
         """The attempt, if its keys stay locked after the call until the caller's database transactions end."""
         self.client: CommitClient | None = None

@@ -91,6 +91,7 @@ async def run_turn_in_task(turn: Turn, clock: Clock) -> None:
     with contextlib.closing(lookup):
         try:
             try:
+                await lookup.check_blocking_caller()
                 report = await flows.run_flow(flow, turn.handler.client)
             except Exception as error:  # noqa: BLE001 - reported for the key, or raised again
                 report, turn.error = lookup.report_error(error), error

@@ -125,6 +125,7 @@ class KeyLookup:
 
     def run(self) -> Flow:
         """Lock the key, ask the provider for its outcome, record the answer, and return a `ReconciledKey`."""
+        self._call.function.transaction.check_caller()
         wait = 0.0 if self._options.concurrency == 1 else CONCURRENT_WAIT_SECONDS
         for restored in self._calls:
             self._call = call = restored.call
@@ -164,6 +165,10 @@ class KeyLookup:
             return self._report("missing", PENDING_NOT_FOUND_MESSAGE)
         return (yield from self._reopen_or_rerun(restored))
 
+    async def check_blocking_caller(self) -> None:
+        """Raise `Unsuitable` if an asynchronous pass runs under `async_to_sync` in a transaction of Django."""
+        await self._call.function.transaction.check_blocking_caller()
+
     @property
     def has_recover(self) -> bool:
         """Whether the first function of the user that `run` calls is `recover` or `find`, which may safely be cancelled."""
@@ -198,9 +203,16 @@ class KeyLookup:
 
     def _end_transaction(self, *, commits: bool) -> Any:
         orm = self._call.function.transaction.frameworks.sqlalchemy
-        if orm is None or self._selection is None:
-            return None
-        return orm.end_transactions(self._selection.owners, commits=commits)
+        sessions = [*(self._selection.owners if self._selection else ()), *self._list_written()]
+        return orm.end_transactions(sessions, commits=commits) if orm and sessions else None
+
+    def _list_written(self) -> list[Any]:
+        """Return the unnamed sessions whose only uncommitted work is that of this lookup. No caller would commit them."""
+        call = self._call
+        if call.watch is None or call.kept is None:
+            return []
+        written = [it for each in call.kept.unnamed for it in each.transaction.owners]
+        return [each for each in call.watch.list_new_sessions() if each in written]
 
     def confirm(self, report: ReconciledKey, commit_error: Exception | None) -> ReconciledKey:
         """Return `report`, changed to `failed` or `uncommitted` if the commit failed or the result has not reached the store."""

@@ -452,14 +452,15 @@ class PaymentCall(OnceCall):
         if progress.unbooked:
             self.hold.outcome, self._booking = None, progress.outcome
         for each in progress.unbooked:
-            orm = function.transaction.frameworks.sqlalchemy
-            describe_changes = orm.watch_other_sessions(self.selection) if orm else None
-            yield from self._call_book(each)
-            if describe_changes and (change := describe_changes()):
+            watch = function.transaction.create_watch(self.arguments)
+            with contextlib.nullcontext() if watch is None else watch.watch():
+                yield from self._call_book(each)
+            named = self.selection.owners if self.selection else ()
+            if watch is not None and (change := watch.describe_abandoned_change(named)):
                 raise TypeError(
-                    f"book has left uncommitted changes in a SQLAlchemy session that {function.name} does not know, "
-                    f"so {self.keys[0]!r} stays open; commit them in book, or pass the session to payment as transaction=. "
-                    f"What counts as a change is {change}"
+                    f"book has left uncommitted changes in a SQLAlchemy session or connection that {function.name} does not know, "
+                    f"so {self.keys[0]!r} stays open; commit them in book, or make them in a session that you pass to payment as "
+                    f"transaction=. What counts as a change is {change}"
                 )
 
     def _call_book(self, outcome: Decision) -> Flow:
@@ -484,7 +485,7 @@ class PaymentCall(OnceCall):
 
     def _keep_decided_open(self, progress: Progress, found: _Finding) -> Flow:
         """Leave the key of a payment that was paid twice or is contradicted open, and return the caller's outcome."""
-        if progress.unbooked and not commits.list_awaited(self):
+        if progress.unbooked and not commits.awaits_commit(self):
             yield Mark("pending", 0, replace(progress, unbooked=()).encode_note())
         seen = progress.contradiction or Contradiction()
         processing = found if isinstance(found, Processing) else Processing()

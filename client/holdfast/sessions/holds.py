@@ -353,7 +353,7 @@ def _may_borrow(hold: ClientHold, key: str, options: LockOptions, holder: object
     if isinstance(options, AttemptOptions):
         if any(use.owners & options.owners for use in hold.list_transaction_uses()):
             return True
-        if options.owners and not hold.is_attempt:
+        if options.names_session and not hold.is_attempt:
             return False
     return hold.holder is holder and _is_only_kept(hold, key) and is_in_context(hold)
 

@@ -136,6 +136,26 @@ class _CommitCallbacks:
         on_drop()
 
 
+class _LossObserver:
+    """Lets the keys of a `once` call stop a transaction as a lost lock does. The call's own observer handles the end."""
+
+    def __init__(self, observer: Any) -> None:
+        self.find_loss_error: Final = observer.find_loss_error
+        self.note_commit_after_loss: Final = observer.note_commit_after_loss
+
+    def is_work_committed(self) -> bool:
+        return False
+
+    def discard(self, _cause: str | None = None, /) -> None:
+        pass
+
+    def expect_end(self, _is_unreported: Callable[[], bool], /) -> None:
+        pass
+
+    def end(self) -> None:
+        pass
+
+
 class DjangoTransaction:
     """The open transaction of one database alias in the calling thread."""
 
@@ -176,6 +196,8 @@ class DjangoTransaction:
             wrapper = _WatchingWrapper(self.owner)
             wrapper.install()
         wrapper.observe(observer)
+        if hasattr(observer, "find_loss_error"):
+            self.observe_end(_LossObserver(observer))
         return self._has_ended
 
     def observe_end(self, observer: LockObserver) -> Callable[[], bool]:

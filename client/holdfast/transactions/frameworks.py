@@ -30,50 +30,27 @@ import functools
 import inspect
 import os
 import sys
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Protocol
 
+from holdfast.errors import Unsuitable
 from holdfast.runtime.functions import function_name, signature_of
 from holdfast.runtime.logs import log
 from holdfast.stores.sqlite_paths import read_sqlite_path
-from holdfast.transactions.statements import CommitClient, KeepingTransaction
+from holdfast.transactions.handlers import find_sqlalchemy_owner
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from holdfast.locking.flows import Call
     from holdfast.locking.snapshots import DatabaseTransaction
     from holdfast.sessions.hold import ClientHold
     from holdfast.settings import Settings
+    from holdfast.transactions.handlers import HandlerWatch
     from holdfast.transactions.sqlalchemy.selection import Selection
-    from holdfast.transactions.statements import ResultObserver
+    from holdfast.transactions.statements import CommitClient, KeepingTransaction, Transaction
 
 
-_TRANSACTION_CLASSES: Final = (
-    ("sqlalchemy.engine", "Connection"),
-    ("sqlalchemy.orm", "Session"),
-    ("sqlalchemy.ext.asyncio", "AsyncConnection"),
-    ("sqlalchemy.ext.asyncio", "AsyncSession"),
-)
 _ASYNC_IN_DJANGO: Final = "it is an `async def` inside Django's atomic(); use a blocking function and holdfast.connect_sync"
-_PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, tuple))
-
-
-class Transaction(KeepingTransaction, Protocol):
-    """An open transaction whose writes are watched. `once` can delay storing a result until the transaction commits."""
-
-    @property
-    def has_only_read(self) -> bool:
-        """Whether the transaction was begun by a read and has written nothing, so that the application need not commit it."""
-
-    def describe_failure(self) -> str | None:
-        """Return why the transaction seems unable to store anything more, with the remedy, or None. This decides no outcome."""
-
-    def observe(self, observer: ResultObserver) -> Callable[[], bool]:
-        """Tell `observer` when the transaction commits, or when the transaction or a currently open savepoint rolls back.
-
-        A transaction can end without any callback, so also return a thread-safe function that polls whether it has ended.
-        """
 
 
 class _Django(Protocol):
@@ -102,8 +79,9 @@ class _SQLAlchemy(Protocol):
     def reload_sessions(
         self, hold: ClientHold, named: Sequence[Any]
     ) -> Callable[[], Any] | None: ...
-    def ask_database_after(self, step: Call, named: Selection | None) -> Call: ...
-    def watch_other_sessions(self, named: Selection | None) -> Callable[[], str | None]: ...
+    async def ask_sessions(self, named: Selection, position: int) -> None: ...
+    def list_owners(self, owner: Any) -> Sequence[object]: ...
+    def list_own_sessions(self) -> Sequence[Any]: ...
     def end_transactions(self, sessions: Sequence[Any], *, commits: bool) -> Any: ...
 
 
@@ -131,15 +109,25 @@ def _import_frameworks(has_django: bool, has_orm: bool) -> Frameworks:
     return Frameworks(django, sqlalchemy)
 
 
+@functools.cache
+def _import_handler_watch() -> Callable[[Iterable[object]], HandlerWatch]:
+    from holdfast.transactions.sqlalchemy.handler_writes import HandlerWrites
+    from holdfast.transactions.sqlalchemy.uses import start_watching
+
+    start_watching()
+    return HandlerWrites
+
+
 class TransactionOption:
     """The `transaction=` option of a `once` function. Finds the transactions that must commit before a result is stored."""
+
+    _has_warned = False
 
     def __init__(self, function: Callable[..., object], given: object) -> None:
         """Validate the option `given` for `function`, and raise `TypeError` or `ValueError` if it is unusable."""
         self._name = function_name(function)
         self._given = True if given is None else given
         self.is_async: Final = inspect.iscoroutinefunction(function)
-        self._warned: set[str] = set()
         self._default: object = None
         self.parameter: str | None = given if isinstance(given, str) else None
         """The function's parameter that takes the SQLAlchemy session. `once` neither compares nor keeps its argument."""
@@ -162,6 +150,11 @@ class TransactionOption:
     def frameworks(self) -> Frameworks:
         """The frameworks that are watched for this function."""
         return Frameworks() if self._given is False else load_frameworks()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether results wait for transactions at all."""
+        return self._given is not False
 
     def _start_watching(self) -> None:
         needs_orm = not isinstance(self._given, bool) and "sqlalchemy.orm" in sys.modules
@@ -208,63 +201,55 @@ class TransactionOption:
             found += [it for each in selection.owners for it in orm.list_open(each)]
         return found
 
-    def list_awaited(
-        self, selection: Selection | None, arguments: Mapping[str, Any], client: CommitClient
-    ) -> list[Transaction]:
-        """Return the open transactions that must commit before the result is stored. Warn if a commit cannot be observed."""
-        if self._given is True:
-            for name, value in arguments.items():
-                if is_in_transaction(value):
-                    self._warn_of_early_result(
-                        f"its argument {name!r} is in a transaction; pass a Session, and name its argument in transaction="
-                    )
-        awaited = []
-        sessions = selection.owners if selection else []
-        for each in self.list_open(selection):
-            is_of_django = not any(session in each.owners for session in sessions)
-            is_unawaitable = self.is_async and is_of_django
-            if (obstacle := _ASYNC_IN_DJANGO if is_unawaitable else each.obstacle) is not None:
-                self._warn_of_early_result(obstacle)
-                continue
-            if each.has_only_read:
-                continue
-            awaited.append(each)
-            if is_store_file(each.sqlite_file, client._settings):  # noqa: SLF001 - see `CommitClient`
-                self._warn(
-                    "runs in a transaction on the SQLite file of its own lock store, which has one writer at a time, "
-                    "so its requests may time out; give the store a file of its own"
-                )
-        return awaited
+    def create_watch(self, arguments: Mapping[str, Any]) -> HandlerWatch | None:
+        """Return a watch for a call's writes through SQLAlchemy, or None if that is not imported or not awaited."""
+        if self._given is False or "sqlalchemy" not in sys.modules:
+            return None
+        if not getattr(sys.modules["sqlalchemy"], "__version__", "").startswith("2."):
+            return None
+        return _import_handler_watch()(arguments.values())
 
-    async def warn_of_blocking_caller(self) -> None:
-        """Warn if an `async def` runs under `async_to_sync` in a Django transaction, which belongs to another thread."""
+    def warn_if_on_store_file(self, awaited: Sequence[Transaction], client: CommitClient) -> None:
+        """Warn once if a transaction that keeps a call's keys blocks the lock store."""
+        settings = client._settings  # noqa: SLF001 - see `CommitClient`
+        if not self._has_warned and any(is_store_file(it.sqlite_file, settings) for it in awaited):
+            self._has_warned = True
+            log.warning(
+                "%s runs in a transaction on the SQLite file of its own lock store, which has one writer at a time, "
+                "so its requests may time out; give the store a file of its own",
+                self._name,
+            )
+
+    def find_obstacle(self) -> str | None:
+        """Return why the commit of the calling thread's Django transactions cannot be awaited, with a remedy, or None."""
+        django = self.frameworks.django
+        if django is None or not django.is_configured():
+            return None
+        if (obstacle := django.find_obstacle()) is not None:
+            return obstacle
+        return _ASYNC_IN_DJANGO if self.is_async and django.list_open() else None
+
+    def check_caller(self) -> None:
+        """Raise `Unsuitable` if the calling thread is in a transaction whose commit cannot be awaited."""
+        if (obstacle := self.find_obstacle()) is not None:
+            self._refuse(obstacle)
+
+    async def check_blocking_caller(self) -> None:
+        """Raise `Unsuitable` if an `async def` runs under `async_to_sync` in a Django transaction of another thread."""
         if (django := self.frameworks.django) and await django.is_awaited_in_transaction():
-            self._warn_of_early_result(_ASYNC_IN_DJANGO)
+            self._refuse(_ASYNC_IN_DJANGO)
 
-    def _warn_of_early_result(self, reason: str) -> None:
-        self._warn(
-            "stores its result before the caller's transaction commits, so a rollback would leave the key done "
-            f"without its rows: {reason}, or accept this with transaction=False"
+    def _refuse(self, obstacle: str) -> NoReturn:
+        raise Unsuitable(
+            f"{self._name} has not run, because its result could not wait for the caller's commit: {obstacle}, "
+            "or pass transaction=False if it writes nothing in that transaction"
         )
-
-    def _warn(self, message: str) -> None:
-        if message not in self._warned:
-            self._warned.add(message)
-            log.warning("%s %s", self._name, message)
 
 
 def is_in_transaction(value: Any) -> bool:
     """Return whether `value` is a SQLAlchemy session or connection with an open transaction."""
-    if type(value) in _PLAIN_TYPES:
-        return False
-    scoped = getattr(sys.modules.get("sqlalchemy.orm"), "scoped_session", None)
-    if scoped is not None and issubclass(type(value), scoped):
-        return bool(value.registry.has() and value().in_transaction())
-    for module, name in _TRANSACTION_CLASSES:
-        # Not `isinstance`, which would evaluate a lazy object.
-        if issubclass(type(value), getattr(sys.modules.get(module), name, ())):
-            return bool(value.in_transaction())
-    return False
+    owner = find_sqlalchemy_owner(value)
+    return owner is not None and bool(owner.in_transaction())
 
 
 def is_store_file(name: str | None, settings: Settings) -> bool:

@@ -57,6 +57,20 @@ def keep_lock(
     return kept.start_observing(is_certain=is_certain)
 
 
+def find_loss_error(hold: ClientHold, use: TransactionUse) -> LockLost | None:
+    """Return the error that must keep the transaction of `use` from committing, or None if `hold` is not known to be lost."""
+    if use not in hold.users or (loss := hold.find_loss()) is None:
+        return None
+    code, reason = loss
+    if code is LossCode.CLOSED:  # a closing client leaves such a lock to its lease
+        if not hold.has_lease_run_out():
+            return None
+        code, reason = LossCode.NOT_RENEWED, LEASE_EXPIRED_MESSAGE
+    keys = hold.response.keys
+    message = f"{describe_keys(keys)} was lost before its transaction committed: {reason}"
+    return LockLost(message, keys=keys, token=hold.token, reason=reason, code=code)
+
+
 class _KeptLock:
     """The observer of one transaction that keeps one hold. Only the framework's connection or session keeps it alive."""
 
@@ -92,17 +106,7 @@ class _KeptLock:
 
     def find_loss_error(self) -> LockLost | None:
         """Return the error that must keep the transaction from committing, or None if its lock is not known to be lost."""
-        hold = self._hold
-        if self._use not in hold.users or (loss := hold.find_loss()) is None:
-            return None
-        code, reason = loss
-        if code is LossCode.CLOSED:  # a closing client leaves such a lock to its lease
-            if not hold.has_lease_run_out():
-                return None
-            code, reason = LossCode.NOT_RENEWED, LEASE_EXPIRED_MESSAGE
-        keys = hold.response.keys
-        message = f"{describe_keys(keys)} was lost before its transaction committed: {reason}"
-        return LockLost(message, keys=keys, token=hold.token, reason=reason, code=code)
+        return find_loss_error(self._hold, self._use)
 
     def note_commit_after_loss(self, message: str) -> None:
         if (kept := self._hold.kept) is not None:

@@ -41,6 +41,9 @@ _IDLE: Final = 0
 _IN_TRANSACTION: Final = 2
 _IN_ERROR: Final = 3
 
+_MYSQL_IN_TRANSACTION: Final = 1
+"""The flag of an open transaction in the status that MySQL sends with each answer."""
+
 _MYSQL_STATEMENT_ERRORS: Final = frozenset(
     (1048, 1054, 1062, 1064, 1146, 1264, 1364, 1366, 1406, 1451, 1452, 1644, 3572, 3819, 4025)
 )
@@ -97,6 +100,7 @@ _READING_NAME: Final = re.compile(_STANDARD_NAMES)
 _MYSQL_READING_NAME: Final = re.compile(f"{_STANDARD_NAMES}|{_MYSQL_NAMES}")
 """The same for MySQL, which cannot be asked whether a transaction has written."""
 _CACHED_CHARACTERS_MAX: Final = 8192
+_QUOTED_CHARACTERS_MAX: Final = 300
 
 # A row lock also assigns a transaction id, but it takes only a RowShareLock on its table.
 _POSTGRESQL_WRITE_QUESTIONS: Final = (
@@ -114,6 +118,11 @@ class Write(NamedTuple):
 
     position: int
     sql: str
+
+    def describe(self) -> str:
+        """Name the statement for an error message."""
+        shown = self.sql[:_QUOTED_CHARACTERS_MAX]
+        return f"the statement {shown!r}" if shown else "an earlier statement"
 
 
 NO_WRITE: Final = Write(0, "")
@@ -140,6 +149,9 @@ class ResultObserver(TransactionObserver, Protocol):
     @property
     def began_at(self) -> int:
         """The position at which the call began to run the user's functions."""
+
+    def expect_commit(self, has_committed: Callable[[], bool]) -> None:
+        """Note that the transaction is committing, and that `end` may not be called. `has_committed` polls for its success."""
 
 
 class LockObserver(TransactionObserver, Protocol):
@@ -178,6 +190,23 @@ class KeepingTransaction(Protocol):
         """Tell `observer` when the whole transaction ends, whatever its savepoints do. Return a thread-safe poll for that end."""
 
 
+class Transaction(KeepingTransaction, Protocol):
+    """An open transaction whose writes are watched. `once` can delay storing a result until the transaction commits."""
+
+    @property
+    def has_only_read(self) -> bool:
+        """Whether the transaction was begun by a read and has written nothing, so that the application need not commit it."""
+
+    def describe_failure(self) -> str | None:
+        """Return why the transaction seems unable to store anything more, with the remedy, or None. This decides no outcome."""
+
+    def observe(self, observer: ResultObserver) -> Callable[[], bool]:
+        """Tell `observer` when the transaction commits, or when the transaction or a currently open savepoint rolls back.
+
+        A transaction can end without any callback, so also return a thread-safe function that polls whether it has ended.
+        """
+
+
 class CommitClient(Protocol):
     """The members of a Holdfast client that are needed to store a `once` result after a commit."""
 
@@ -206,11 +235,14 @@ class WaitingObserver:
         self.watches: Final[list[StatementWatch]] = []
         self._finish = finish
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether a statement has failed after the wait began, so that the transaction may have been rolled back."""
+        return any(each.last_failure > self.position for each in self.watches)
+
     def end(self) -> None:
         """Tell the observer that the transaction has ended. Report a rollback if a statement failed after the wait began."""
-        if not self.is_discarded and any(
-            each.last_failure > self.position for each in self.watches
-        ):
+        if not self.is_discarded and self.has_failed:
             self.discard(FAILED_STATEMENT_MESSAGE)
         self._finish(self.observer.end())
 
@@ -436,6 +468,18 @@ def is_aborted(driver_connection: object) -> bool:
 def is_uncommitted(driver_connection: object) -> bool:
     """Return whether the database driver reports that a PostgreSQL transaction is still open."""
     return _read_status(driver_connection) in (_IN_TRANSACTION, _IN_ERROR)
+
+
+def has_open_transaction(driver_connection: Any) -> bool:
+    """Return whether the driver of any supported database reports an open transaction."""
+    if hasattr(driver_connection, "is_in_transaction"):  # asyncpg
+        return bool(driver_connection.is_in_transaction())
+    if hasattr(driver_connection, "server_status"):  # PyMySQL
+        return bool(driver_connection.server_status & _MYSQL_IN_TRANSACTION)
+    if getattr(driver_connection, "in_transaction", None) is True:  # SQLite
+        # In this mode, the driver begins a new transaction as soon as one ends.
+        return getattr(driver_connection, "autocommit", None) is not False
+    return is_uncommitted(driver_connection)
 
 
 def has_survived_failure(driver_connection: object, error: BaseException) -> bool:

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import operator
 import sys
-import weakref
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
 from holdfast.fencing.transactions import is_autocommitting
-from holdfast.locking.flows import Call
 from holdfast.runtime.positions import next_position
 from holdfast.transactions.sqlalchemy.connections import (
     ask_if_needed,
@@ -28,26 +25,15 @@ from holdfast.transactions.sqlalchemy.statements import (
 )
 from holdfast.transactions.sqlalchemy.tracking import (
     list_open_connections,
-    list_own_sessions,
 )
 from holdfast.transactions.statements import NO_WRITE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy.orm import SessionTransaction
-
     from holdfast.transactions.statements import (
         Write,
     )
-
-_QUOTED_CHARACTERS_MAX: Final = 300
-
-_reported: Final[weakref.WeakKeyDictionary[SessionTransaction, str]] = weakref.WeakKeyDictionary()
-"""The transactions in which `watch_other_sessions` has found changes, and the descriptions of these changes.
-
-They are remembered because a repeated `book` finds its own uncommitted rows, and makes no new change that could be detected.
-"""
 
 
 def _list_uncommitted(session: Session) -> list[Connection]:
@@ -77,34 +63,16 @@ def has_hidden_write(connection: Connection) -> bool:
     return dialect.name == "postgresql" and not dialect.is_async and ask_postgresql(connection)
 
 
-def ask_database_after(step: Call, named: Selection | None) -> Call:
-    """Wrap an asynchronous `step` to ask the database afterwards whether it has written. The later checks cannot await that."""
-    return (
-        Call(_call_and_ask, (step, named), {}) if "sqlalchemy.ext.asyncio" in sys.modules else step
-    )
-
-
-async def _call_and_ask(step: Call, named: Selection | None) -> object:
-    position = next_position()
-    try:
-        result = step.function(*step.args, **step.kwargs)
-        if inspect.isawaitable(result):
-            result = await result
-    except Exception:  # a cancellation must not wait for the database
-        await _ask_sessions(named, position)
-        raise
-    await _ask_sessions(named, position)
-    return result
-
-
-async def _ask_sessions(named: Selection | None, position: int) -> None:
-    for each in {*(named.owners if named else ()), *list_own_sessions()}:
+async def ask_sessions(named: Selection, position: int) -> None:
+    """Ask the asynchronous connections of the named sessions whether they have written since `position`."""
+    for each in named.owners:
         if outer := sys.modules["sqlalchemy.ext.asyncio"].async_session(each):
-            await outer.run_sync(_ask_connections, position)
+            await outer.run_sync(_find_write_since, position, may_await=True)
+            await outer.run_sync(ask_about_savepoints)
 
 
-def _ask_connections(session: Session, position: int) -> None:
-    _find_write_since(session, position, may_await=True)
+def ask_about_savepoints(session: Session) -> None:
+    """Ask whether the savepoints are empty in which an asynchronous session has joined the caller's transactions."""
     for each in list_open_connections(session):
         ask_about_savepoint(session, each)
 
@@ -118,11 +86,7 @@ def list_unflushed(session: Session) -> list[object]:
 def describe_changes(session: Session, position: int, unflushed: list[object]) -> str | None:
     """Name a change that the session has made since it was at `position` and had `unflushed`. Return None if there is none."""
     if (write := _find_write_since(session, position)) is not None:
-        return (
-            f"the statement {write.sql[:_QUOTED_CHARACTERS_MAX]!r}"
-            if write.sql
-            else "an earlier statement"
-        )
+        return write.describe()
     after = list_unflushed(session)
     is_same = len(after) == len(unflushed) and all(map(operator.is_, after, unflushed, strict=True))
     return "an object that is not flushed" if after and not is_same else None
@@ -147,23 +111,3 @@ def may_have_changes(session: Session) -> bool:
     """Return whether a session has an unflushed object, or an uncommitted statement that may have written. This runs no query."""
     writes = (find_last_write(each, may_ask=False) for each in _list_uncommitted(session))
     return bool(list_unflushed(session)) or any(each != NO_WRITE for each in writes)
-
-
-def watch_other_sessions(named: Selection | None) -> Callable[[], str | None]:
-    """Return a function that names a new uncommitted change in any of the caller's sessions except `named`, or returns None."""
-    checks = {each: watch_writes(each) for each in list_own_sessions()}
-
-    def describe_new_changes() -> str | None:
-        found, known = None, named.owners if named else []
-        for each in list_own_sessions():
-            transaction = each.get_transaction()
-            if transaction is None or each in known:
-                continue
-            if isinstance(each.bind, Connection) or list_routed(each):
-                continue  # the connection of a test fixture keeps its writes after the session's commit
-            check = checks.get(each) or functools.partial(describe_changes, each, 0, [])
-            if change := _reported.get(transaction) or check():
-                found = _reported[transaction] = change
-        return found
-
-    return describe_new_changes

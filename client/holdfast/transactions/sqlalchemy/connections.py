@@ -5,8 +5,8 @@ only make the release prompt. A session reports its end, unless it fails to give
 rollback only beforehand, so one that the caller owns needs other signs:
 
     after               the observers are told
-    a commit            when the connection begins again or returns to its pool, if no error has come in between. A lock needs
-                        no such proof: it ends when SQLAlchemy drops the transaction's object, or else by a poll
+    a commit            when SQLAlchemy drops the transaction's object, when the connection begins again or returns to its pool,
+                        or else by a poll. A result is stored only if no error has come in between
     a rollback          in the event if the connection is blocking; otherwise at the two points above, or by a poll
     a failure of either by a poll, as after the loss of a connection
 
@@ -22,7 +22,7 @@ import functools
 import inspect
 import threading
 import weakref
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from sqlalchemy import Pool, exc
 
@@ -41,7 +41,7 @@ from holdfast.transactions.sqlalchemy.statements import (
     restore_disconnect,
     roll_back_driver,
 )
-from holdfast.transactions.statements import WaitingObserver, is_uncommitted
+from holdfast.transactions.statements import WaitingObserver, has_open_transaction, is_uncommitted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -111,6 +111,8 @@ class ConnectionWatch:
         self._has_caller_ended = False
         """Whether the caller has begun to end the transaction of its connection, while the session had nothing to flush."""
         self._loss_error: LockLost | None = None
+        self._commits: list[weakref.ref[Connection]] = []
+        """The connections whose COMMIT has begun after the session's end."""
         self._drop_reports: list[weakref.ref[RootTransaction]] = []
 
     # -- the state
@@ -253,10 +255,15 @@ class ConnectionWatch:
         self.report_if_ended()
 
     def note_commit(self, connection: Connection) -> None:
-        """Prepare the release of the locks, because `connection` is about to commit and no event may follow."""
-        if not (self.is_session_end_reported and self._locks):
+        """Prepare to tell the observers, because `connection` is about to commit and no event may follow."""
+        if not (self.is_session_end_reported and (self._locks or self._results)):
             return
         transaction = connection.get_transaction()
+        self._commits.append(weakref.ref(connection))
+        for waiting in self._results:
+            cast("ResultObserver", waiting.observer).expect_commit(
+                functools.partial(self._has_committed, waiting)
+            )
         if transaction is not None and not connection.dialect.is_async:
             on_drop = functools.partial(self._follow_drop, threading.get_ident())
             self._drop_reports.append(weakref.ref(transaction, on_drop))
@@ -353,7 +360,26 @@ class ConnectionWatch:
     def _follow_drop(self, committing_thread: int, _: object) -> None:
         # On another thread this is the garbage collector, which must not wait.
         if threading.get_ident() == committing_thread and self.has_ended():
+            self.end_results([each for each in self._results if self._has_committed(each)])
             self._end_locks()
+
+    def _has_committed(self, waiting: WaitingObserver) -> bool:
+        """Return whether the rows of a result are stored, although no event has confirmed that. Safe from any thread."""
+        if not (self.has_ended() and all(map(_has_succeeded, self._commits))):
+            return False
+        return not (waiting.is_discarded or waiting.has_failed)  # a failure is noted before the end
+
+
+def _has_succeeded(reference: weakref.ref[Connection]) -> bool:
+    """Return whether a COMMIT was sent. If a listener has prevented it, the connection or its driver is still in a transaction."""
+    connection = reference()
+    if connection is None or connection.get_transaction() is not None:
+        return False
+    try:
+        driver_connection = find_driver_connection(connection)
+        return driver_connection is not None and not has_open_transaction(driver_connection)
+    except exc.SQLAlchemyError, ValueError, connection.dialect.loaded_dbapi.Error:
+        return False  # another thread is closing the connection, and its events will tell
 
 
 def watch_for_lock(connection: Connection, lock: LockObserver) -> ConnectionWatch:
@@ -464,10 +490,10 @@ class _Listeners:
         for watch in list(self.open):
             watch.note_failure()
 
-    def confirm_end(self, driver_connection: object) -> None:
+    def confirm_end(self, *, is_still_open: bool) -> None:
         """Tell the watches of a COMMIT or ROLLBACK after which no error has come, unless their session will do so."""
         watches = [each for each in self._ending if each.is_session_end_reported]
-        if is_uncommitted(driver_connection):  # another listener has prevented it
+        if is_still_open:  # another listener has prevented it
             for each in watches:
                 each.note_failure()
         _report_ends(list(self._ending))
@@ -492,7 +518,8 @@ class _Listeners:
 
     def _note_begin(self, connection: Connection, *_: object) -> None:
         try:
-            self.confirm_end(find_driver_connection(connection))
+            # On SQLite, an earlier listener of this event often sends BEGIN.
+            self.confirm_end(is_still_open=is_uncommitted(find_driver_connection(connection)))
         except BaseException:
             # After an exception from this event, SQLAlchemy begins no transaction by itself until it has seen a whole `begin`.
             # Meanwhile `commit` would do nothing.
@@ -639,7 +666,7 @@ def _note_return_to_pool(
 ) -> None:
     listeners = _find_pool_listeners(entry)
     if entry is not None and listeners is not None and state.asyncio_safe:
-        listeners.confirm_end(entry.driver_connection)
+        listeners.confirm_end(is_still_open=has_open_transaction(entry.driver_connection))
 
 
 def _note_invalidation(_: object, entry: ConnectionPoolEntry, *__: object) -> None:

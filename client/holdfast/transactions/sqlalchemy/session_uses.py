@@ -75,13 +75,23 @@ class SessionReporter:
     def keep_if_changed(self, use: WatchedUse) -> None:
         """Keep the lock of `use` if the session has an unflushed change that was made under it."""
         session, earlier = self._find_session(), self._copies.get(use)
-        if session is None or earlier is None:
-            return
-        if self._unflushed.has_grown(session, earlier):
+        if session is not None and earlier is not None and self.has_changed_since(earlier):
             del self._copies[use]
             use.keep_for(SessionOnlyCommit(session))
+
+    def copy_changes(self) -> Copy:
+        """Return the session's unflushed changes, for `has_changed_since`."""
+        session = self._find_session()
+        return NO_CHANGES if session is None else self._unflushed.copy(session)
+
+    def has_changed_since(self, earlier: Copy) -> bool:
+        """Return whether the session has an unflushed change that the copy `earlier` lacks."""
+        if (session := self._find_session()) is None:
+            return False
+        has_changed = self._unflushed.has_grown(session, earlier)
         if self._unflushed.is_budget_spent:
             ensure_listener(session, "after_flush_postexec", _note_flush, wider=Session)
+        return has_changed
 
     def _confirm(self, position: int) -> bool:
         session = self._find_session()
@@ -122,16 +132,17 @@ def start_watching() -> None:
 def watch_use(use: WatchedUse) -> None:
     """Let `use`, which has just begun, meet the open transactions of its caller."""
     for transaction in tracking.list_possibly_own_transactions():
-        _get_reporter(transaction).note_grant(use)
+        get_reporter(transaction).note_grant(use)
 
 
 def find_reporter(connection: Connection) -> SessionReporter | None:
     """Return the reporter of the session that uses `connection`, or None if no session does."""
     transaction = tracking.find_session_transaction(connection)
-    return None if transaction is None else _get_reporter(transaction)
+    return None if transaction is None else get_reporter(transaction)
 
 
-def _get_reporter(transaction: SessionTransaction) -> SessionReporter:
+def get_reporter(transaction: SessionTransaction) -> SessionReporter:
+    """Return the reporter of an outermost transaction, and make it at the first call."""
     if (reporter := _reporters.get(transaction)) is None:
         reporter = _reporters[transaction] = SessionReporter(transaction)
     return reporter
@@ -139,7 +150,7 @@ def _get_reporter(transaction: SessionTransaction) -> SessionReporter:
 
 def _note_session(session: Session) -> None:
     if (transaction := session.get_transaction()) is not None:
-        _get_reporter(transaction).note_statement()
+        get_reporter(transaction).note_statement()
 
 
 def _note_flush(session: Session, _: object) -> None:

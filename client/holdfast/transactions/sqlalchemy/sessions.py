@@ -13,12 +13,11 @@ from sqlalchemy.orm import Session, SessionTransactionOrigin, attributes
 from holdfast.fencing.transactions import is_autocommitting, is_in_transaction
 from holdfast.runtime.positions import next_position
 from holdfast.transactions.sqlalchemy.changes import (
-    ask_database_after,
+    ask_sessions,
     describe_changes,
     has_hidden_write,
     list_unflushed,
     may_have_changes,
-    watch_other_sessions,
     watch_replacement,
     watch_writes,
 )
@@ -67,17 +66,18 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
-    "ask_database_after",
+    "ask_sessions",
     "count_commits",
     "end_transactions",
     "list_keeping",
     "list_open",
+    "list_own_sessions",
+    "list_owners",
     "list_transactions",
     "may_have_changes",
     "reload_sessions",
     "select",
     "start_watching",
-    "watch_other_sessions",
     "watch_replacement",
     "watch_writes",
 ]
@@ -134,6 +134,13 @@ def find_session_commit(session: Session) -> SessionCommit:
     if found is None or session not in found.owners:  # `info` may be a copy
         found = session.info[_INFO_KEY] = SessionCommit(session)
     return found
+
+
+def list_owners(owner: Session | Connection) -> list[object]:
+    """Return a session or a connection, and the open connections that it uses or would use."""
+    if isinstance(owner, Connection):
+        return [owner]
+    return [owner, *list_open_connections(owner), *list_routed(owner)]
 
 
 def count_commits(owner: Session | Connection) -> int:

@@ -26,6 +26,7 @@ from holdfast.runtime.background import find_running_task
 from holdfast.runtime.logs import log
 from holdfast.runtime.positions import next_position
 from holdfast.stores.own_engines import own_dialects
+from holdfast.transactions.handlers import running_handler, running_handlers
 from holdfast.transactions.sqlalchemy.listeners import SharedListeners, listen_at_one_of, mutex
 from holdfast.transactions.sqlalchemy.mysql_snapshots import report_snapshot
 from holdfast.transactions.statements import (
@@ -140,6 +141,9 @@ def _announce_statement(_: object, statement: object, *details: Any) -> None:
     if (context := details[-1]) is None or weakref.ref(context.dialect) in own_dialects:
         return
     connection = context.root_connection
+    if running_handlers and (handler := running_handler.get()) is not None:
+        for each in handler.list_watches():
+            each.note_connection(connection)
     if has_open_uses():
         for listener in _locked_statement_listeners:
             listener(connection, statement)

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session, SessionTransactionOrigin
 
 from holdfast.locking.snapshots import find_caller
 from holdfast.runtime.threads import ClientThread
+from holdfast.transactions.handlers import running_handler, running_handlers
 from holdfast.transactions.sqlalchemy.connections import (
     committed,
     note_error,
@@ -167,6 +168,9 @@ def _note_unexpiring(session: Session) -> None:
 
 
 def _note_object(session: Session, *_: object) -> None:
+    if running_handlers and (handler := running_handler.get()) is not None:
+        for watch in handler.list_watches():
+            watch.note_session(session)
     if has_open_uses():
         for listener in _locked_session_listeners:
             listener(session)
