@@ -13,7 +13,7 @@ import pytest
 from kit.mysql import to_sqlalchemy_url
 
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "limitations.md"
-PROGRAM = Path(__file__).with_name("watching_cost.py")
+PROGRAM = Path(__file__).parents[3] / "bench" / "in_process" / "transaction_cost.py"
 TOLERANCE_POINTS = 3
 """By how many percentage points a figure may differ, because the counts depend on the versions of Python and the driver."""
 
@@ -23,18 +23,24 @@ TOLERANCE_POINTS = 3
     "database",
     [
         "SQLite",
-        pytest.param("PostgreSQL", marks=pytest.mark.needs("postgres_server")),
-        pytest.param("MariaDB", marks=pytest.mark.needs("mariadb_server")),
+        pytest.param(
+            "PostgreSQL", marks=[pytest.mark.needs("postgres_server"), pytest.mark.release]
+        ),
+        pytest.param("MariaDB", marks=[pytest.mark.needs("mariadb_server"), pytest.mark.release]),
     ],
 )
-def test_declaration_adds_the_calls_shown_unless_transaction_is_false(
+def test_client_adds_the_calls_shown_and_none_to_django(
     database: str, request: pytest.FixtureRequest
 ) -> None:
     fixture = {"PostgreSQL": "postgres_url", "MariaDB": "mariadb_url"}.get(database)
     url = to_sqlalchemy_url(request.getfixturevalue(fixture)) if fixture else "sqlite://"
-    output = subprocess.check_output([sys.executable, PROGRAM, url], timeout=100)  # noqa: S603 - our own program
-    counts = json.loads(output)
-    before, after = counts["undeclared"], counts["watched"]
+    command = [sys.executable, PROGRAM, "--url", url, "--turns", "0", "--without-locks", "--json"]
+    figures = json.loads(subprocess.check_output(command, timeout=200))  # noqa: S603 - our own program
+    before, after = (
+        {kind: rows[setting]["calls"] for kind, rows in figures.items()}
+        for setting in ("no client", "a client, no lock")
+    )
+    assert after.pop("Django") == before.pop("Django")
     percents = [100 * (after[kind] / before[kind] - 1) for kind in before]
     cells = [
         f"{it:.0f} % ({before[kind]} to {after[kind]})"
@@ -42,7 +48,6 @@ def test_declaration_adds_the_calls_shown_unless_transaction_is_false(
     ]
     print(f"| {database} | {' | '.join(cells)} |")  # noqa: T201 - the page's row
 
-    assert counts["unwatched"] == pytest.approx(before, rel=0.02)
     (row,) = re.findall(rf"^\| {database}\b.*", PAGE.read_text(), re.MULTILINE)
     shown = [int(each) for each in re.findall(r"(\d+) %", row)]
     assert percents == pytest.approx(shown, abs=TOLERANCE_POINTS)
