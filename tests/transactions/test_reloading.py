@@ -204,6 +204,28 @@ def test_session_of_another_thread_is_reloaded_if_named_and_else_by_its_first_qu
     assert read_in_block(hf, lambda: account.balance, transaction=session) == 20
 
 
+@pytest.mark.parametrize(
+    "next_step", [Session.commit, lambda it: it.get(Account, 3)], ids=["commit", "query"]
+)
+def test_session_of_another_thread_is_refused_only_if_it_overwrites_a_newer_value(
+    hf, bank, session, next_step
+):
+    account = in_other_thread(lambda: session.get(Account, 1))
+    bank.commit(DEPOSIT)
+    with hf.lock("k"):
+        account.name = "new"
+        next_step(session)
+    session.commit()
+    assert in_other_thread(lambda: account.balance) == 10
+    bank.commit(DEPOSIT)
+    with hf.lock("k"):
+        session.get(Account, 1).balance += 10
+        with pytest.raises(holdfast.Unsuitable, match=r"Account\.balance .* transaction="):
+            next_step(session)
+    session.rollback()
+    assert bank.read("SELECT name, balance FROM accounts WHERE id = 1") == [("new", 20)]
+
+
 def test_session_that_keeps_its_objects_is_reloaded_by_its_latest_user(hf, bank):
     with Session(bank.engine, expire_on_commit=False) as session:
         with session.begin():

@@ -6,7 +6,10 @@ Nothing is flushed. Other tasks may read the objects meanwhile, so a column is e
 
 from __future__ import annotations
 
+import enum
 import itertools
+import math
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import select, tuple_
@@ -21,13 +24,14 @@ from holdfast.transactions.sqlalchemy.object_states import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from sqlalchemy import Result, Select
     from sqlalchemy.orm import Session
 
     from holdfast.transactions.sqlalchemy.object_states import State
 
+_SINGLE_PRECISION: Final = 1e-6
 _KEYS_PER_QUERY_MAX: Final = 10_000
 _COMPOSITE_KEYS_PER_QUERY_MAX: Final = 1000
 """PostgreSQL nests the comparisons of a list of tuples, and runs out of stack at several thousand."""
@@ -37,6 +41,24 @@ def refresh_attributes(
     session: Session, instances: Iterable[object], *, only_raising: bool
 ) -> None:
     """Bring the loaded and unchanged attributes of `instances` up to date, or only those that refuse to load on access."""
+    for batch, names in _split(session, instances):
+        wanted = names.raising if only_raising else names.reloadable
+        batch.refresh_columns(wanted & names.columns)
+        for name in sorted(wanted & names.relationships):
+            batch.refresh_relationship(name)
+
+
+def find_overwritten_column(session: Session) -> str | None:
+    """Name a changed attribute whose value before the change is not that of the database any more, or return None."""
+    for batch, names in _split(session, session.dirty):
+        if (found := batch.find_overwritten_column(names.columns)) is not None:
+            return found
+    return None
+
+
+def _split(
+    session: Session, instances: Iterable[object]
+) -> Iterator[tuple[_Batch, AttributeNames]]:
     groups: dict[object, list[object]] = {}
     for each in instances:
         state = attributes.instance_state(each)
@@ -44,16 +66,12 @@ def refresh_attributes(
     for group in groups.values():
         mapper = attributes.instance_state(group[0]).mapper
         names = AttributeNames(mapper)
-        wanted = names.raising if only_raising else names.reloadable
         size = _KEYS_PER_QUERY_MAX if len(names.key) == 1 else _COMPOSITE_KEYS_PER_QUERY_MAX
         parameters_max = session.get_bind(mapper).dialect.insertmanyvalues_max_parameters
         for part in itertools.batched(
             group, min(size, parameters_max // len(names.key)), strict=False
         ):
-            batch = _Batch(session, part, names)
-            batch.refresh_columns(wanted & names.columns)
-            for name in sorted(wanted & names.relationships):
-                batch.refresh_relationship(name)
+            yield _Batch(session, part, names), names
 
 
 class _Batch:
@@ -73,14 +91,34 @@ class _Batch:
         if not states:
             return
         names = sorted(wanted & set().union(*(each.dict for each in states)))
-        entity, width = self._mapper.class_, len(self._key_names)
-        query = select(*(getattr(entity, each) for each in (*self._key_names, *names)))
-        rows: dict[object, Sequence[object]] = {
-            row[:width]: row[width:] for row in self._run(query, entity, states).all()
-        }
+        rows = self._fetch_rows(states, names)
         stale = [it for it in states if not _matches_row(it, names, rows.get(it.identity))]
         if stale := [each for each in stale if each.persistent and select_unchanged(each, names)]:
             self._load_columns(stale, names)
+
+    def find_overwritten_column(self, columns: frozenset[str]) -> str | None:
+        """Name a changed attribute among `columns` whose earlier value differs from the row. A version counter needs no help."""
+        changes = [
+            (state, name, earlier)
+            for state in self._states
+            for name in columns
+            for earlier in state.attrs[name].history.deleted
+        ]
+        if not changes or self._mapper.version_id_col is not None:
+            return None
+        names = sorted({name for _, name, _ in changes})
+        rows = self._fetch_rows(self._states, names)
+        for state, name, earlier in changes:
+            row = rows.get(state.identity)
+            if row is not None and _certainly_differs(earlier, row[names.index(name)]):
+                return f"{self._mapper.class_.__name__}.{name}"
+        return None
+
+    def _fetch_rows(self, states: list[State], names: list[str]) -> dict[object, Sequence[object]]:
+        """Return the columns `names` of each object's row, by its primary key."""
+        entity, width = self._mapper.class_, len(self._key_names)
+        query = select(*(getattr(entity, each) for each in (*self._key_names, *names)))
+        return {row[:width]: row[width:] for row in self._run(query, entity, states).all()}
 
     def _load_columns(self, states: list[State], names: list[str]) -> None:
         entity = self._mapper.class_
@@ -186,6 +224,14 @@ def _matches_row(state: State, names: list[str], row: Sequence[object] | None) -
         )
     except ValueError:  # the comparison of two arrays has no truth value
         return False
+
+
+def _certainly_differs(earlier: object, found: object) -> bool:
+    """Return whether two values differ by more than a database's conversion of what the session has written, such as a time."""
+    if isinstance(earlier, float) and isinstance(found, float):
+        return not (math.isnan(earlier) or math.isclose(earlier, found, rel_tol=_SINGLE_PRECISION))
+    is_exact = type(earlier) is type(found) and isinstance(earlier, int | str | Decimal | enum.Enum)
+    return is_exact and earlier != found
 
 
 def _has_same_keys(loaded: Sequence[object], found: Sequence[object], *, is_ordered: bool) -> bool:

@@ -7,8 +7,10 @@ A session answers even a new query from the objects that it has:
     time 2  the request gets the lock, queries the account, still gets the old balance, and overwrites the deposit
 
 A grant reloads the session that `transaction=` names, and those whose latest transaction the caller began. Any other session may be
-in use elsewhere, so it is reloaded by its first ORM query under the lock. Unflushed changes are neither flushed nor discarded.
-`expiry.py` serves blocking sessions, and `refreshing.py` the attributes that cannot load on access.
+in use elsewhere, so its first ORM query under the lock reloads it. If it has changed an outdated value by then, it is refused.
+
+A reload neither flushes nor discards a change. `expiry.py` serves blocking sessions, and `refreshing.py` the attributes that cannot
+load on access.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import event, exc
 from sqlalchemy.orm import Session, attributes
 
+from holdfast.errors import Unsuitable
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.positions import next_position
 from holdfast.transactions.sqlalchemy.connections import delay_end
@@ -30,8 +33,9 @@ from holdfast.transactions.sqlalchemy.expiry import (
     forget_values,
     has_expired_objects,
 )
+from holdfast.transactions.sqlalchemy.listeners import SharedListeners
 from holdfast.transactions.sqlalchemy.object_states import AttributeNames, select_unchanged
-from holdfast.transactions.sqlalchemy.refreshing import refresh_attributes
+from holdfast.transactions.sqlalchemy.refreshing import find_overwritten_column, refresh_attributes
 from holdfast.transactions.sqlalchemy.selection import resolve_owner
 from holdfast.transactions.sqlalchemy.statements import find_watch
 from holdfast.transactions.sqlalchemy.tracking import (
@@ -51,6 +55,8 @@ if TYPE_CHECKING:
 
 _reloaded_at: Final[weakref.WeakKeyDictionary[Session, int]] = weakref.WeakKeyDictionary()
 """The position at which each session's latest reload began."""
+
+_flush_listeners: Final = SharedListeners(Session)
 
 
 def reload_objects(use: WatchedUse) -> object:
@@ -184,12 +190,33 @@ def _preserve_idleness(session: Session) -> Iterator[None]:
 
 @functools.cache
 def _listen_to_queries() -> None:
-    """Listen to the queries of all sessions. SQLAlchemy copies this event's listeners, so one may be added at any time."""
+    """Listen to the queries and flushes of all sessions."""
+    # SQLAlchemy copies this event's listeners before it calls them, so one may be added at any time.
     event.listen(Session, "do_orm_execute", _note_query)
+    _flush_listeners.add("before_flush", _refuse_outdated_change)
+    _flush_listeners.extend_to_existing()
+
+
+def _refuse_outdated_change(session: Session, *_: object) -> None:
+    """Raise `Unsuitable` if a session that the grant has not reloaded is about to overwrite what was committed meanwhile."""
+    if (previous := _reloaded_at.get(session, 0)) >= find_latest_grant() or not _can_query(session):
+        return
+    _reloaded_at[session] = next_position()  # for the check's own query
+    try:
+        column = find_overwritten_column(session)
+    finally:
+        _reloaded_at[session] = previous
+    if column is not None:
+        raise Unsuitable(
+            f"{column} was changed under a lock, but had been loaded before it, and the database has another value now; "
+            "nothing was written, so roll back. Pass the session to the lock as transaction=, which reloads its objects "
+            "even if another thread or task has loaded them"
+        )
 
 
 def _note_query(query: ORMExecuteState) -> None:
     """Reload a session before its first query under a lock. The load of an attribute is none: it must see no further expiry."""
+    _flush_listeners.extend_to(query.session)
     if not query.is_select:
         forget_values(query)
     elif not (
@@ -207,4 +234,5 @@ def _note_query(query: ORMExecuteState) -> None:
         if has_expired_objects(query.session):
             query.update_execution_options(autoflush=False)
     elif granted_at := find_latest_grant():
+        _refuse_outdated_change(query.session)
         _reload_session(query.session, granted_at)
