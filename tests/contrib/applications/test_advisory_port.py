@@ -46,12 +46,12 @@ def load(postgres_url: str, locks, monkeypatch: pytest.MonkeyPatch) -> Iterator[
     ("edits", "balances"),
     [
         ((), [TOTAL]),
-        (((", transaction=session", ""),), AMOUNTS),
-        (((", populate_existing=True", ""),), AMOUNTS),
+        (((", transaction=session", ", transaction=False"),), AMOUNTS),
+        (((", transaction=session", ""), (", populate_existing=True", "")), [TOTAL]),
     ],
-    ids=["unchanged", "no_transaction", "no_reload"],
+    ids=["unchanged", "option_false", "no_remedy"],
 )
-def test_sqlalchemy_port_loses_a_deposit_only_without_a_remedy(
+def test_sqlalchemy_port_loses_a_deposit_only_with_the_option_false(
     load, observer, edits, balances
 ) -> None:
     page = load(*edits)

@@ -40,6 +40,7 @@ PROGRAM, *_, ASYNC_VIEW = read_blocks(PAGE)
 PATIENT = ("WAIT_SECONDS = 5", "WAIT_SECONDS = 50")
 STORE_IN_DATABASE = ('f"memory://{uuid4()}"', 'os.environ["DATABASE_URL"]')
 NO_TRANSACTION = (", transaction=session", "")
+OPTION_FALSE = (", transaction=session", ", transaction=False")
 NO_REFRESH = ("session.refresh(user)", "pass")
 QUERY_FOR_UPDATE = (
     "session.refresh(user)",
@@ -129,33 +130,38 @@ def test_racing_deposits_both_count(sqlalchemy_url: str, start, observer, edits)
 
 
 @pytest.mark.parametrize(
-    "edit",
-    [NO_TRANSACTION, NO_REFRESH, QUERY_FOR_UPDATE],
+    "edits",
+    [(NO_TRANSACTION,), (NO_REFRESH,), (NO_TRANSACTION, QUERY_FOR_UPDATE)],
     ids=["no_transaction", "no_refresh", "query_for_update"],
 )
-def test_control_without_a_remedy_loses_a_deposit(
-    sqlalchemy_url: str, start, observer, edit
+def test_both_deposits_count_without_a_remedy(sqlalchemy_url: str, start, observer, edits) -> None:
+    assert start(sqlalchemy_url, *edits).race(observer) == TOTAL
+
+
+def test_control_with_the_option_false_loses_a_deposit(
+    sqlalchemy_url: str, start, observer
 ) -> None:
-    assert start(sqlalchemy_url, edit).race(observer) in AMOUNTS
+    assert start(sqlalchemy_url, OPTION_FALSE).race(observer) in AMOUNTS
 
 
-def test_control_at_repeatable_read_loses_a_deposit_after_an_earlier_read(
-    mariadb_url: str, start, observer
+def test_deposit_at_repeatable_read_is_refused_after_an_earlier_read(
+    mariadb_url: str, start, caplog
 ) -> None:
     site = start(to_sqlalchemy_url(mariadb_url), OPEN_AUTHENTICATION, DEFAULT_ISOLATION)
-    assert site.race(observer) in AMOUNTS
+    assert (site.deposit(1).status_code, site.read_balance()) == (500, 0)
+    assert "READ COMMITTED" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("edits", "balances"),
     [
         ((), [TOTAL]),
-        ((NO_TRANSACTION,), AMOUNTS),
-        ((("await session.refresh(user)", "pass"),), AMOUNTS),
+        ((OPTION_FALSE,), AMOUNTS),
+        ((NO_TRANSACTION, ("await session.refresh(user)", "pass")), [TOTAL]),
     ],
-    ids=["unchanged", "no_transaction", "no_refresh"],
+    ids=["unchanged", "option_false", "no_remedy"],
 )
-def test_asynchronous_view_loses_a_deposit_only_without_a_remedy(
+def test_asynchronous_view_loses_a_deposit_only_with_the_option_false(
     postgres_url: str, start, observer, edits, balances
 ) -> None:
     url = postgres_url.replace("psycopg", "asyncpg")

@@ -127,19 +127,22 @@ def test_racing_deposits_both_count(sqlalchemy_url: str, start, observer, edits)
     assert not observer.is_locked(KEY)
 
 
-@pytest.mark.parametrize(
-    "edit",
-    [NO_TRANSACTION, NO_REFRESH, SECOND_QUERY],
-    ids=["no_transaction", "no_refresh", "second_query"],
-)
-def test_control_without_a_remedy_loses_a_deposit(
-    sqlalchemy_url: str, start, observer, edit
+@pytest.mark.parametrize("edit", [NO_REFRESH, SECOND_QUERY], ids=["no_refresh", "second_query"])
+def test_plain_lock_needs_no_reload(sqlalchemy_url: str, start, observer, edit) -> None:
+    assert start(sqlalchemy_url, NO_TRANSACTION, edit).race(observer) == TOTAL
+
+
+def test_control_with_the_option_false_loses_a_deposit(
+    sqlalchemy_url: str, start, observer
 ) -> None:
+    edit = (", transaction=db.session", ", transaction=False")
     assert start(sqlalchemy_url, edit).race(observer) in AMOUNTS
 
 
-def test_control_at_repeatable_read_loses_a_deposit(mariadb_url: str, start, observer) -> None:
-    assert start(to_sqlalchemy_url(mariadb_url), DEFAULT_ISOLATION).race(observer) in AMOUNTS
+def test_deposit_at_repeatable_read_is_refused(mariadb_url: str, start, caplog) -> None:
+    site = start(to_sqlalchemy_url(mariadb_url), DEFAULT_ISOLATION)
+    assert (site.deposit(1).status_code, site.read_balance()) == (500, 0)
+    assert "READ COMMITTED" in caplog.text
 
 
 def test_more_requests_than_connections_all_count(sqlalchemy_url: str, start) -> None:

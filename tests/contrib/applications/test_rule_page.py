@@ -10,7 +10,6 @@ from sqlalchemy import MetaData, create_engine, select
 from sqlalchemy.orm import Session
 
 from holdfast.fencing.sql import SqlGuard, fences_table
-from kit.mysql import to_sqlalchemy_url
 
 from .deposit_races import AMOUNTS, TOTAL, DepositRace
 from .page_programs import GUIDE, Edit, apply_edits, import_program, read_blocks
@@ -86,13 +85,11 @@ def test_sqlite_needs_no_isolation_level(race, tmp_path) -> None:
 
 
 @pytest.mark.parametrize("read", STALE_READS)
-def test_control_without_a_reload_loses_a_deposit(sqlalchemy_url: str, race, read: str) -> None:
-    assert race(sqlalchemy_url, (REFRESH, STALE_READS[read])) in AMOUNTS
+def test_both_deposits_count_without_a_reload(sqlalchemy_url: str, race, read: str) -> None:
+    assert (
+        race(sqlalchemy_url, (REFRESH, STALE_READS[read]), (", transaction=session", "")) == TOTAL
+    )
 
 
-def test_control_without_transaction_loses_a_deposit(sqlalchemy_url: str, race) -> None:
-    assert race(sqlalchemy_url, (", transaction=session", "")) in AMOUNTS
-
-
-def test_control_at_repeatable_read_loses_a_deposit(mariadb_url: str, race) -> None:
-    assert race(to_sqlalchemy_url(mariadb_url), isolation=None) in AMOUNTS
+def test_control_with_the_option_false_loses_a_deposit(sqlalchemy_url: str, race) -> None:
+    assert race(sqlalchemy_url, (", transaction=session", ", transaction=False")) in AMOUNTS

@@ -130,7 +130,7 @@ def race_two_deposits(source):
     [
         pytest.param(WORKER, 2, id="commit in the body"),
         pytest.param(move_commit_after_task(WORKER), 2, id="commit after the task"),
-        pytest.param(remove(WORKER, ", populate_existing=True"), 1, id="control: no refresh"),
+        pytest.param(remove(WORKER, ", populate_existing=True"), 2, id="no refresh"),
         pytest.param(
             remove(move_commit_after_task(WORKER), ", lock_transaction=Session"),
             1,
@@ -144,8 +144,12 @@ def test_concurrent_deposits_count_only_with_every_remedy(source, balance):
 
 @pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("database", [MARIADB], indirect=True)
-def test_deposit_is_lost_on_mariadb_without_read_committed():
-    assert race_two_deposits(remove(WORKER, ", isolation_level=ISOLATION")) == 1
+def test_deposit_after_an_earlier_read_is_refused_on_mariadb_without_read_committed():
+    with run_program(remove(WORKER, ", isolation_level=ISOLATION")) as tasks:
+        create_account(tasks)
+        tasks.Session.get_one(tasks.Account, 1)
+        error = tasks.deposit.apply((1, 1)).result
+    assert "READ COMMITTED" in str(error)
 
 
 @pytest.mark.usefixtures("database")
