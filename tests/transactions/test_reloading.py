@@ -334,6 +334,14 @@ def test_detached_object_gets_no_value_back_that_the_application_has_outdated(hf
         _ = account.balance
 
 
+def test_grant_to_another_thread_reloads_nothing_under_this_lock(hf, session):
+    with hf.lock("k"):
+        account = session.get(Account, 1)
+        in_other_thread(hf.locked("other")(lambda: None))
+        session.get(Account, 3)
+        assert "name" in vars(account)
+
+
 def test_reentry_and_borrowed_key_reload_nothing(hf, session):
     with hf.lock("k", reentrant=True):
         account = session.get(Account, 1)

@@ -133,12 +133,19 @@ def race_two_deposits(source):
         pytest.param(remove(WORKER, ", populate_existing=True"), 2, id="no refresh"),
         pytest.param(
             remove(move_commit_after_task(WORKER), ", lock_transaction=Session"),
+            2,
+            id="no lock_transaction",
+        ),
+        pytest.param(
+            move_commit_after_task(WORKER).replace(
+                "lock_transaction=Session", "lock_transaction=False"
+            ),
             1,
-            id="control: no lock_transaction",
+            id="control: the option False",
         ),
     ],
 )
-def test_concurrent_deposits_count_only_with_every_remedy(source, balance):
+def test_concurrent_deposits_count_unless_the_option_is_false(source, balance):
     assert race_two_deposits(source) == balance
 
 

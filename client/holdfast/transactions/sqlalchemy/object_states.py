@@ -40,24 +40,22 @@ class AttributeNames:
             + [each.key for each in related if each.lazy in _RAISING_LOADERS]
         )
         """The attributes that refuse to load themselves on access."""
+        self.expirable: frozenset[str] = self.reloadable - self.raising
         mapped = {each.key for each in (*mapper.column_attrs, *mapper.relationships)}
         self.irreplaceable: frozenset[str] = frozenset(mapped - self.reloadable - {*self.key})
         """The attributes whose value only the application's own query can give, such as a `query_expression`."""
 
 
 def select_unchanged(state: State, names: Iterable[str]) -> list[str]:
-    """Return those of `names` that are loaded, and that the application has not changed.
+    """Return those of `names` that are loaded, and that the application has not set.
 
     A changed object with a version counter has none. With a newer version, its flush would overwrite the other writer's row.
     """
-    values = state.dict
-    loaded = [each for each in names if each in values]
+    loaded = state.dict.keys() & names
     if not state.modified:
-        return loaded
-    unchanged = [each for each in loaded if not state.attrs[each].history.has_changes()]
-    if state.mapper.version_id_col is None:
-        return unchanged
-    return [] if any(each.history.has_changes() for each in state.attrs) else unchanged
+        return list(loaded)
+    unchanged = state.unmodified_intersection(loaded)
+    return list(unchanged) if unchanged and state.mapper.version_id_col is None else []
 
 
 def list_related(state: State, name: str) -> list[object]:

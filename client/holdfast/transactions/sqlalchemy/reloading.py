@@ -17,11 +17,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import sys
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import event, exc
+from sqlalchemy import exc
 from sqlalchemy.orm import Session, attributes
 
 from holdfast.errors import Unsuitable
@@ -33,12 +34,13 @@ from holdfast.transactions.sqlalchemy.expiry import (
     forget_values,
     has_expired_objects,
 )
-from holdfast.transactions.sqlalchemy.listeners import SharedListeners
+from holdfast.transactions.sqlalchemy.listeners import ensure_listener, mutex
 from holdfast.transactions.sqlalchemy.object_states import AttributeNames, select_unchanged
 from holdfast.transactions.sqlalchemy.refreshing import find_overwritten_column, refresh_attributes
 from holdfast.transactions.sqlalchemy.selection import resolve_owner
 from holdfast.transactions.sqlalchemy.statements import find_watch
 from holdfast.transactions.sqlalchemy.tracking import (
+    list_all_sessions,
     list_open_connections,
     list_own_idle_sessions,
     list_own_sessions,
@@ -56,7 +58,8 @@ if TYPE_CHECKING:
 _reloaded_at: Final[weakref.WeakKeyDictionary[Session, int]] = weakref.WeakKeyDictionary()
 """The position at which each session's latest reload began."""
 
-_flush_listeners: Final = SharedListeners(Session)
+_first_grants: Final[weakref.WeakKeyDictionary[Session, int]] = weakref.WeakKeyDictionary()
+"""The position of the earliest grant, to any caller, at which each session had objects."""
 
 
 def reload_objects(use: WatchedUse) -> object:
@@ -72,12 +75,13 @@ def reload_sessions(
     hold: ClientHold, named: Sequence[Session]
 ) -> Callable[[], Awaitable[None]] | None:
     """Reload the blocking sessions for `hold`. If there are asynchronous ones, return the function that reloads those."""
-    _listen_to_queries()
     own = [*list_own_sessions(), *list_own_idle_sessions()]
     if hold.is_reentered:
         sessions = [each for each in named if each not in own]
     else:
+        _watch_loaded_sessions([*own, *list_all_sessions()], hold.granted_at)
         sessions = [*named, *(it for it in own if it not in named and not _serves_other_task(it))]
+    _watch_loaded_sessions(sessions, hold.granted_at)
     wrappers = []
     for each in sessions:
         if each.identity_map and (wrapper := _find_async_session(each)) is not None:
@@ -155,19 +159,19 @@ def _list_loaded(session: Session) -> tuple[list[object], dict[type, AttributeNa
     names = {it: AttributeNames(attributes.manager_of_class(it).mapper) for it in classes}
     read = attributes.instance_dict
     loaded = [it for it in instances if not names[type(it)].reloadable.isdisjoint(read(it))]
-    return [each for each in loaded if each not in deleted], names
+    return [each for each in loaded if each not in deleted] if deleted else loaded, names
 
 
 def _expire_objects(session: Session) -> list[object]:
     """Expire what can load itself on access. Return the objects that have other loaded attributes."""
     instances, names_by_class = _list_loaded(session)
-    is_flushed = not (session.new or session.dirty or session.deleted)
+    is_flushed = not (session.new or session.deleted or session.identity_map.check_modified())
     remaining = []
     for each in instances:
         state, names = attributes.instance_state(each), names_by_class[type(each)]
-        if expiring := select_unchanged(state, names.reloadable - names.raising):
+        if expiring := select_unchanged(state, names.expirable):
             expire_attributes(session, state, expiring, names, is_flushed=is_flushed)
-        if not names.raising.isdisjoint(state.dict):
+        if names.raising and not names.raising.isdisjoint(state.dict):
             remaining.append(each)
     return remaining
 
@@ -188,19 +192,28 @@ def _preserve_idleness(session: Session) -> Iterator[None]:
             transaction.close()  # unlike a rollback, this expires nothing
 
 
-@functools.cache
-def _listen_to_queries() -> None:
-    """Listen to the queries and flushes of all sessions."""
-    # SQLAlchemy copies this event's listeners before it calls them, so one may be added at any time.
-    event.listen(Session, "do_orm_execute", _note_query)
-    _flush_listeners.add("before_flush", _refuse_outdated_change)
-    _flush_listeners.extend_to_existing()
+def _watch_loaded_sessions(sessions: Sequence[Session], granted_at: int) -> None:
+    """Listen to the queries and flushes of those sessions that have objects at a grant. Any other session pays nothing."""
+    for each in sessions:
+        if each.identity_map and granted_at < _first_grants.get(each, math.inf):
+            ensure_listener(each, "do_orm_execute", _note_query, wider=Session)
+            ensure_listener(each, "before_flush", _refuse_outdated_change, wider=Session)
+            with mutex.get():
+                _first_grants[each] = min(granted_at, _first_grants.get(each, granted_at))
+
+
+def _find_missed_grant(session: Session) -> int:
+    """Return the position of the current code's latest grant if `session` may still have objects from before it, or else 0."""
+    granted_at = find_latest_grant()
+    has_older_objects = _first_grants.get(session, math.inf) <= granted_at
+    return granted_at if has_older_objects and _reloaded_at.get(session, 0) < granted_at else 0
 
 
 def _refuse_outdated_change(session: Session, *_: object) -> None:
     """Raise `Unsuitable` if a session that the grant has not reloaded is about to overwrite what was committed meanwhile."""
-    if (previous := _reloaded_at.get(session, 0)) >= find_latest_grant() or not _can_query(session):
+    if not (_find_missed_grant(session) and _can_query(session)):
         return
+    previous = _reloaded_at.get(session, 0)
     _reloaded_at[session] = next_position()  # for the check's own query
     try:
         column = find_overwritten_column(session)
@@ -216,7 +229,6 @@ def _refuse_outdated_change(session: Session, *_: object) -> None:
 
 def _note_query(query: ORMExecuteState) -> None:
     """Reload a session before its first query under a lock. The load of an attribute is none: it must see no further expiry."""
-    _flush_listeners.extend_to(query.session)
     if not query.is_select:
         forget_values(query)
     elif not (
@@ -233,6 +245,6 @@ def _note_query(query: ORMExecuteState) -> None:
         # Reading an attribute has flushed nothing without the lock, and a new object may be only half built.
         if has_expired_objects(query.session):
             query.update_execution_options(autoflush=False)
-    elif granted_at := find_latest_grant():
+    elif granted_at := _find_missed_grant(query.session):
         _refuse_outdated_change(query.session)
         _reload_session(query.session, granted_at)

@@ -270,6 +270,12 @@ def _take_turn_to_execute(state: ORMExecuteState) -> None:
     _take_turn(state.session)
 
 
+def list_all_sessions() -> list[Session]:
+    """Return the sessions of all callers that may have loaded objects: in a transaction, or because a commit expires nothing."""
+    sessions = [each.session for each in (*_list_alive(_tracked), *_older)]
+    return [*sessions, *_unexpiring]
+
+
 def list_own_idle_sessions() -> list[Session]:
     """Return the sessions without a transaction whose objects stay loaded, and whose latest one this task or thread began."""
     _find_own_transactions()
