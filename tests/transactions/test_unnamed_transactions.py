@@ -9,7 +9,7 @@ import subprocess
 import sys
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from celery import Celery
@@ -19,8 +19,10 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import holdfast
 from holdfast.contrib.celery import OnceTask, client_of
+from holdfast.testing import UnsafeHandler
 from kit.mysql import to_sqlalchemy_url
 from kit.waiting import block_until
+from testing.fake_shop import OnceShop, PaymentShop
 
 from .test_selected_sessions import COUNT, CREATE, INSERT, hf, read_state, scoped
 from .test_transactions import describe_state
@@ -444,3 +446,36 @@ async def test_async_handler_waits_for_a_blocking_session(locks, engine, caplog,
             getattr(session, end)()
     with holdfast.connect_sync(locks.address) as other:
         assert (read_state(other), caplog.messages) == (state, [])
+
+
+# -- check_handler
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "shop_type", "finding"),
+    [
+        ("session", OnceShop, None),
+        pytest.param("connection", OnceShop, None, marks=pytest.mark.release),
+        ("connection", PaymentShop, "uncommitted changes|without a commit"),
+    ],
+)
+def test_checker_commits_for_a_handler_as_its_caller_would(scoped, kind, shop_type, finding):
+    class InDatabase(shop_type):
+        def reset(self):
+            super().reset()
+            owner.execute(text("DELETE FROM notes"))
+            owner.commit()
+
+        def add_row(self, order, amount):
+            owner.execute(
+                text("INSERT INTO notes SELECT :id EXCEPT SELECT id FROM notes"), {"id": amount}
+            )
+
+    with scoped.get_bind().connect() as connection, holdfast.connect_sync("memory://") as hf:
+        owner = scoped if kind == "session" else connection
+        owner.execute(text("PRAGMA synchronous = OFF"))
+        with pytest.raises(UnsafeHandler, match=finding) if finding else nullcontext():
+            InDatabase().check(
+                hf, bookings=lambda: owner.scalars(text("SELECT id FROM notes")).all(), later=()
+            )

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from contextlib import AbstractContextManager
 
     from holdfast.transactions.statements import Transaction
@@ -58,6 +58,9 @@ class HandlerWatch(Protocol):
 
     def describe_abandoned_change(self, named: Sequence[Any]) -> str | None:
         """Name a write that no joined session has made, also an earlier one that this method has named in the same transaction."""
+
+    def end_written(self, *, commits: bool) -> Iterator[object]:
+        """Commit or roll back the written transactions, except a joined connection's. Yield the results, to be awaited."""
 
     def list_new_sessions(self) -> list[Any]:
         """Return the caller's sessions whose open transactions have no work from before the call."""

@@ -11,6 +11,7 @@ import inspect
 import logging
 import threading
 import time
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, Literal
 from unittest import mock
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from contextlib import ExitStack
 
     from holdfast.testing.checker.delivery import Delivery, Role
+    from holdfast.transactions.handlers import HandlerWatch
     from holdfast.transactions.sqlalchemy.selection import Selection
 
 type Action = Literal["call", "settle", "reconcile"]
@@ -96,7 +98,7 @@ class Worker:
         self.delivery: Delivery | None = None
         self.databases: Databases = Databases()
         self.has_session: bool = False
-        """Whether the handler names a SQLAlchemy session, which `act` commits."""
+        """Whether `act` commits for the handler: the session that it names, or a transaction in which it has written."""
         self.elapsed: float = 0.0
         """The virtual seconds of the current story, which `time.time` shows inside the handler."""
         self._leading = (inner.__self__,) if inspect.ismethod(inner) else ()
@@ -202,32 +204,41 @@ class Worker:
         return next(iter(self.function.templates.render_keys(bound)))
 
     async def act(self, client: Any, action: Action, arguments: Arguments) -> object:
-        """Call, settle or reconcile the handler, as `action` says. Then end any transaction of its SQLAlchemy session."""
+        """Call, settle or reconcile the handler, as `action` says. Then end its SQLAlchemy transactions, as its caller would."""
         function, (args, kwargs) = self.function, arguments
-        selection = function.transaction.find_session(
-            function.bind_arguments((*self._leading, *args), kwargs)
-        )
+        bound = function.bind_arguments((*self._leading, *args), kwargs)
+        selection = function.transaction.find_session(bound)
+        watch = function.transaction.create_watch(bound)
         self.has_session = selection is not None
         try:
-            if action == "settle":
-                result = await resolve(client.settle(self._handler, *args, **kwargs))
-            elif action == "reconcile":
-                result = await resolve(client.reconcile(self._handler))
-            else:
-                run_flow = flows.run_flow if self.is_async else blocking_flows.run_flow
-                with function.begin_call((*self._leading, *args), kwargs, client) as flow:
-                    result = await resolve(run_flow(flow, client))
+            with nullcontext() if watch is None else watch.watch():
+                result = await self._perform(client, action, arguments)
         except BaseException:
-            await self._end_selected(selection, commits=False)
+            await self._end_as_caller(selection, watch, commits=False)
             raise
-        await self._end_selected(selection, commits=True)
+        await self._end_as_caller(selection, watch, commits=True)
         return result
 
-    async def _end_selected(self, selection: Selection | None, *, commits: bool) -> None:
+    async def _perform(self, client: Any, action: Action, arguments: Arguments) -> object:
+        args, kwargs = arguments
+        if action == "settle":
+            return await resolve(client.settle(self._handler, *args, **kwargs))
+        if action == "reconcile":
+            return await resolve(client.reconcile(self._handler))
+        run_flow = flows.run_flow if self.is_async else blocking_flows.run_flow
+        with self.function.begin_call((*self._leading, *args), kwargs, client) as flow:
+            return await resolve(run_flow(flow, client))
+
+    async def _end_as_caller(
+        self, selection: Selection | None, watch: HandlerWatch | None, *, commits: bool
+    ) -> None:
         orm = self.function.transaction.frameworks.sqlalchemy
         if orm and selection:
             selection.follow()
             await resolve(orm.end_transactions(selection.owners, commits=commits))
+        for each in watch.end_written(commits=commits) if watch else ():
+            self.has_session |= commits
+            await resolve(each)
 
     def intercept(self, role: Role, name: str, request: functools.partial[Any]) -> Any:
         """Call a method of the fake provider or books. Faults are injected only into calls that the handler itself makes."""

@@ -360,7 +360,8 @@ class ConnectionWatch:
     def _follow_drop(self, committing_thread: int, _: object) -> None:
         # On another thread this is the garbage collector, which must not wait.
         if threading.get_ident() == committing_thread and self.has_ended():
-            self.end_results([each for each in self._results if self._has_committed(each)])
+            if all(map(_has_succeeded, self._commits)):
+                self.end_results(list(self._results))
             self._end_locks()
 
     def _has_committed(self, waiting: WaitingObserver) -> bool:

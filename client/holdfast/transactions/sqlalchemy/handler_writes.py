@@ -29,7 +29,7 @@ from holdfast.transactions.sqlalchemy.statements import (
 from holdfast.transactions.statements import FAILED_STATEMENT_MESSAGE, is_aborted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from sqlalchemy import Connection
 
@@ -163,6 +163,15 @@ class HandlerWrites:
         used = [*self._positions, *(self._sessions.list_met() if self._sessions else ())]
         transactions = (each.get_transaction() for each in used if each not in named)
         return next((_abandoned[it] for it in transactions if it and it in _abandoned), None)
+
+    def end_written(self, *, commits: bool) -> Iterator[object]:
+        """Commit or roll back the written transactions, except a joined connection's. Yield the results, to be awaited."""
+        for each in self.list_written(()):
+            if each.is_joined and isinstance(each.transaction, ConnectionResult):
+                continue
+            owner: Any = each.transaction.owners[0]
+            end = owner.commit if commits else owner.rollback
+            yield util.greenlet_spawn(end) if each.transaction.is_async else end()
 
     def list_new_sessions(self) -> list[Any]:
         """Return the caller's sessions whose open transactions have no work from before the call."""
