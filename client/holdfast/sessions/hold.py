@@ -109,6 +109,10 @@ class OpenWatch(Protocol):
     def keys(self) -> tuple[str, ...]:
         """The keys for which the use has asked."""
 
+    @property
+    def is_reader(self) -> bool:
+        """Whether the use has asked for a reader's lock."""
+
     def update(self) -> None:
         """Leave the hold to exactly those transactions that have written under it so far, and are still open."""
 

@@ -20,7 +20,7 @@ from holdfast.runtime.logs import log
 from holdfast.sessions.claim_tables import KeyClaims
 from holdfast.sessions.claims import claim_of
 from holdfast.sessions.context_holds import is_in_context
-from holdfast.sessions.hold import ClientHold
+from holdfast.sessions.hold import ClientHold, TransactionUse
 from holdfast.sessions.reentries import is_block
 
 if TYPE_CHECKING:
@@ -355,16 +355,27 @@ def _may_borrow(hold: ClientHold, key: str, options: LockOptions, holder: object
             return True
         if options.names_session and not hold.is_attempt:
             return False
-    return hold.holder is holder and _is_only_kept(hold, key) and is_in_context(hold)
+    return hold.holder is holder and _can_lend(hold, key, options) and is_in_context(hold)
 
 
-def _is_only_kept(hold: ClientHold, key: str) -> bool:
-    """Return whether only a transaction uses `key`. A block may run that has borrowed another key of the same hold."""
-    if hold.is_only_kept:
+def _can_lend(hold: ClientHold, key: str, options: LockOptions) -> bool:
+    """Return whether `hold` has users, and none that runs under `key` in a way that excludes a call with `options`."""
+    users = list(hold.users)
+    for user in users:
+        if isinstance(user, ClientHold):  # a borrower, whose keys a re-entry may take
+            if not (options.reentrant or _can_lend(user, key, options)):
+                return False
+        elif not isinstance(user, TransactionUse) and _is_in_the_way(hold, user, key, options):
+            return False
+    return bool(users)
+
+
+def _is_in_the_way(hold: ClientHold, user: object, key: str, options: LockOptions) -> bool:
+    """Return whether a running `user` of `hold` may need `key`, unless it and the call both read under an exclusive lender."""
+    if (watch := hold.watches.get(user)) is None:
         return True
-    watches = [hold.watches.get(each) for each in hold.list_running_users()]
-    is_unused = bool(watches) and all([each and key not in each.keys for each in watches])  # noqa: C419 - a generator can swallow Ctrl-C
-    return is_unused and bool(hold.list_transaction_uses())
+    are_readers = options.is_reader and watch.is_reader
+    return key in watch.keys and not (are_readers and hold.response.mode == "exclusive")
 
 
 def _find_first(

@@ -83,6 +83,11 @@ class WatchedUse:
             _newest_by_task[key] = _link(self, _newest_by_task.get(key))
 
     @property
+    def is_reader(self) -> bool:
+        """Whether the use has asked for a reader's lock."""
+        return self.options.is_reader
+
+    @property
     def is_open(self) -> bool:
         """Whether the use has been neither released nor completed. Its lock may be lost.
 
