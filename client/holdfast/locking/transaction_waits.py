@@ -79,7 +79,8 @@ async def acquire_beside_transactions(
             raise
         explanation = _explain(holds, call, refusal)
         if is_limited:
-            raise EndlessWait(explanation or str(refusal), keys=call.keys) from refusal
+            cycle = refusal.cycle if isinstance(refusal, Deadlock) else ()
+            raise EndlessWait(explanation or str(refusal), keys=call.keys, cycle=cycle) from refusal
         if explanation is not None:
             refusal.add_note(explanation)
         raise
