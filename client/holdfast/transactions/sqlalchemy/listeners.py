@@ -135,7 +135,8 @@ class SharedListeners:
     def extend_to_existing(self) -> None:
         """Add the postponed listeners to the objects that `list_instances` finds."""
         if self.postponed:
-            for each in list_instances(self._owner):
+            existing: list[object] = list_instances(self._owner)
+            for each in existing:
                 self.extend_to(each)
 
 

@@ -45,7 +45,7 @@ from holdfast.transactions.sqlalchemy.tracking import (
     list_own_idle_sessions,
     list_own_sessions,
 )
-from holdfast.transactions.uses import find_latest_grant, has_open_uses
+from holdfast.transactions.uses import find_latest_grant
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -231,12 +231,6 @@ def _note_query(query: ORMExecuteState) -> None:
     """Reload a session before its first query under a lock. The load of an attribute is none: it must see no further expiry."""
     if not query.is_select:
         forget_values(query)
-    elif not (
-        has_open_uses()
-        or has_expired_objects(query.session)
-        or "yield_per" in query.execution_options
-    ):
-        return  # most queries of the process end here, because the tests below are slow
     elif query.is_relationship_load:
         # With any listener, SQLAlchemy 2.0 passes `yield_per` on to the query of a `selectinload`, which then fails.
         if query.execution_options.get("yield_per"):
