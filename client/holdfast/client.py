@@ -417,8 +417,9 @@ class AsyncClient(ClusterCalls):
         * `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB.
         * `payload`: The arguments that must match between duplicates; the default is all but `self` and `cls`.
         * `renamed`: The earlier names of parameters, each mapped to its present name.
-        * `transaction`: A SQLAlchemy session, a function that returns it, or the name of its argument. The key is then in doubt
-          until that session commits. Inside Django's `atomic()` this is automatic, and False turns it off.
+        * `transaction`: The key is done only when Django's `atomic()` has committed, and each SQLAlchemy transaction in which the
+          handler has written. False turns that off. Name a session, a function that returns it, or its argument, to wait also for
+          what the caller writes there.
         * `wait`: Seconds to wait for a concurrent call; the default is 30, and None is unlimited.
 
         Args:

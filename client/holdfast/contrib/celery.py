@@ -562,7 +562,7 @@ class OnceTask(_LockingTask):
     once_verify: bool | Literal["always"] | None = None
     """Required with `once_recover`. True runs it before every first attempt too; False only for a key in doubt."""
     once_transaction: object = True
-    """A scoped SQLAlchemy session, or its getter, whose commit the result awaits besides Django's. False waits for neither."""
+    """A scoped SQLAlchemy session, or its getter, whose commit the result awaits even without a write. False awaits no commit."""
     once_no_effect: type[Exception] | Sequence[type[Exception]] = ()
     """Exceptions after which the task certainly had no effect, also as `self.retry(exc=...)`."""
     once_final: type[Exception] | Sequence[type[Exception]] | Mapping[str, type[Exception]] = ()

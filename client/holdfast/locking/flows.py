@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine, Generator
 from types import AsyncGeneratorType, GeneratorType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -98,6 +98,9 @@ def resume_after_error(flow: Flow, error: BaseException) -> Step | Finished:
     raise stop
 
 
+AWAIT_REMEDY: Final = "write `await` before the call that it returns"
+
+
 def refuse_unstarted_work(function: Callable[..., object], result: object, remedy: str) -> None:
     """Raise `TypeError` if the user's `function` has only returned its work: a coroutine, or its own body as a generator.
 
@@ -155,9 +158,7 @@ async def _run_under_lock(flow: Flow, grant: Grant) -> Acquire | Release | Finis
                     result = step.function(*step.args, **step.kwargs)
                     if inspect.isawaitable(result):
                         result = await result
-                    refuse_unstarted_work(
-                        step.function, result, "write `await` before the call that it returns"
-                    )
+                    refuse_unstarted_work(step.function, result, AWAIT_REMEDY)
                 finally:
                     running_grant.reset(outer)
         except BaseException as error:  # noqa: BLE001 - the flow handles or raises it

@@ -25,7 +25,15 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch, Unsuitable
 from holdfast.locking import snapshots
-from holdfast.locking.flows import Acquire, Call, Complete, Mark, Release
+from holdfast.locking.flows import (
+    AWAIT_REMEDY,
+    Acquire,
+    Call,
+    Complete,
+    Mark,
+    Release,
+    refuse_unstarted_work,
+)
 from holdfast.locking.transaction_waits import KEEPING_WAIT_SECONDS
 from holdfast.runtime.logs import log
 from holdfast.runtime.positions import next_position
@@ -438,6 +446,7 @@ async def _call_and_ask(call: CallState, step: Call) -> object:
         result = step.function(*step.args, **step.kwargs)
         if inspect.isawaitable(result):
             result = await result
+        refuse_unstarted_work(step.function, result, AWAIT_REMEDY)
     except Exception:  # a cancellation must not wait for the database
         await _ask_databases(call, position)
         raise

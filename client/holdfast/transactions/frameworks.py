@@ -1,10 +1,10 @@
 """Finds the application's open Django and SQLAlchemy transactions, which must commit before a `once` result is stored.
 
-A framework is watched only if the program has imported it, and has declared a function without `transaction=False`, or a lock
-with `transaction=`. `once/commits.py` and `keeping.py` have the steps that wait for a transaction.
+A framework is watched only if the program has imported it. `once/commits.py` and `keeping.py` have the steps that wait for a
+transaction, and `handlers.py` finds those of SQLAlchemy that a call does not name.
 
-**Watching never changes what the application's transaction does**: its rows, its exceptions, and what its pool gets back. Every
-watcher therefore follows two rules.
+Watching must not disturb a transaction whose locks are held: its rows, its exceptions, and what its pool gets back. Every watcher
+therefore follows two rules.
 
 1. An event that precedes COMMIT or ROLLBACK neither awaits the store nor queries behind the framework's back. An exception from
    such an event, such as a cancellation, makes SQLAlchemy forget a transaction that the database still has:

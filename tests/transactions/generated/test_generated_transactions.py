@@ -13,7 +13,7 @@ These are the exceptions. "What watching guarantees" in docs/reference/framework
 | abandoned COMMIT: the caller is cancelled while the database still commits | exclusion |
 | object added too late: one that is added after a failed flush or in `after_commit` joins the next transaction | exclusion |
 | failed commit in Django: on a lost connection, the transaction can count as open until the request ends | release |
-| result on an open connection: a call's keys wait until a connection of the caller begins again or closes | release |
+| result on an open connection: without a result, keys may wait until the caller's connection begins again or closes | release |
 | cancelled question: a cancellation in a query of Holdfast discards the connection, as in a query of the caller | no interference |
 | cancelled release: the cancellation replaces an exception that is on its way, as in any `finally` | no interference |
 | asyncpg's two errors: a lost connection is a `DBAPIError` during a request, and an `InterfaceError` after one | no interference |
