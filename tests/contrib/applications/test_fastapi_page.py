@@ -216,11 +216,9 @@ def test_only_errors_that_changed_nothing_invite_a_repeat(sqlite_url: str, start
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("edits", "balance"), [((), 0), ((COMMIT_IN_BLOCK,), 1)], ids=["unchanged", "commit_in_block"]
-)
-def test_lost_lock_invites_no_retry_because_a_commit_in_the_block_stays(
-    sqlite_url: str, start, observer, edits, balance: int
+@pytest.mark.parametrize("edits", [(), (COMMIT_IN_BLOCK,)], ids=["unchanged", "commit_in_block"])
+def test_lost_lock_commits_nothing_and_invites_no_retry(
+    sqlite_url: str, start, observer, edits
 ) -> None:
     lost = threading.Event()
     report_loss = ("transaction=session", "transaction=session, ttl=1, on_lost=on_lost")
@@ -236,7 +234,7 @@ def test_lost_lock_invites_no_retry_because_a_commit_in_the_block_stays(
     response = site.deposit(1)
     assert (response.status_code, response.headers.get("Retry-After")) == (500, None)
     assert "outcome is unknown" in response.json()["detail"]
-    assert site.read_balance() == balance
+    assert site.read_balance() == 0
 
 
 @pytest.mark.parametrize(

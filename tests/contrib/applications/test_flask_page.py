@@ -10,6 +10,7 @@ import pytest
 from sqlalchemy import text
 from werkzeug.security import generate_password_hash
 
+import holdfast
 from kit.mysql import to_sqlalchemy_url
 
 from .deposit_races import AMOUNTS, TOTAL, DepositRace
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    import holdfast
 
 # Flask-Login 0.6.3 calls it.
 pytestmark = [
@@ -195,18 +195,24 @@ def test_view_that_raises_rolls_back_and_releases(sqlite_url: str, start, observ
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("edits", "balance"),
-    [((), 0), ((COMMIT_IN_BLOCK,), 1), (COMMIT_IN_HOOK, 1), ((*COMMIT_IN_HOOK, ROLL_BACK), 0)],
-    ids=["unchanged", "commit_in_block", "hook_commits", "hook_commits_after_rollback"],
+    "edits",
+    [(), (COMMIT_IN_BLOCK,), (*COMMIT_IN_HOOK, ROLL_BACK)],
+    ids=["unchanged", "commit_in_block", "hook_commits_after_rollback"],
 )
-def test_lost_lock_invites_no_retry_because_the_deposit_may_be_committed(
-    sqlite_url: str, start, edits, balance: int
-) -> None:
+def test_lost_lock_commits_nothing_and_invites_no_retry(sqlite_url: str, start, edits) -> None:
     site = start(sqlite_url, *LOSE_LOCK, *edits)
     response = site.deposit(1)
     assert (response.status_code, response.headers.get("Retry-After")) == (500, None)
     assert "outcome is unknown" in response.json["error"]
-    assert site.read_balance() == balance
+    assert site.read_balance() == 0
+
+
+@pytest.mark.slow
+def test_commit_of_a_teardown_hook_is_refused_after_the_loss(sqlite_url: str, start) -> None:
+    site = start(sqlite_url, *LOSE_LOCK, *COMMIT_IN_HOOK)
+    with pytest.raises(holdfast.LockLost):
+        site.deposit(1)
+    assert site.read_balance() == 0
 
 
 def test_only_errors_that_changed_nothing_invite_a_repeat(sqlite_url: str, start) -> None:
