@@ -7,6 +7,9 @@ Begin with `sessions.py`:
     session_uses.py     tells them about sessions, and lets unflushed changes keep a lock
     unflushed.py        compares a session's unflushed objects with an earlier copy
     connection_commits.py  lets locks wait for the transaction of a connection
+    handler_writes.py   finds the transactions in which a handler has written
+    handler_sessions.py adds the sessions in which it has left unflushed changes
+    joined_savepoints.py  tells whether a session has written in its savepoint on the caller's connection
     selection.py        finds the session that `transaction=` selects
     tracking.py         records the transactions and connections of all sessions
     changes.py          tells whether a session has uncommitted changes
