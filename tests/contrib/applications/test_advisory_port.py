@@ -47,7 +47,7 @@ def load(postgres_url: str, locks, monkeypatch: pytest.MonkeyPatch) -> Iterator[
     [
         ((), [TOTAL]),
         (((", transaction=session", ", transaction=False"),), AMOUNTS),
-        (((", transaction=session", ""), (", populate_existing=True", "")), [TOTAL]),
+        (((", transaction=session", ""),), [TOTAL]),
     ],
     ids=["unchanged", "option_false", "no_remedy"],
 )
@@ -84,18 +84,13 @@ def test_django_port_loses_a_deposit_only_with_the_option_false(
     assert int(output) in balances
 
 
-@pytest.mark.parametrize(
-    ("edits", "balance"),
-    [((), 11), ((("session.flush()", "pass"),), 10)],
-    ids=["unchanged", "no_flush"],
-)
-def test_sqlalchemy_port_counts_two_deposits_of_one_transaction(load, edits, balance) -> None:
-    page = load(*edits)
+def test_sqlalchemy_port_counts_two_deposits_of_one_transaction(load) -> None:
+    page = load()
     with Session(page.engine, autoflush=False) as session:
         page.deposit(session, 1, 1)
         page.deposit(session, 1, 10)
         session.commit()
-        assert session.get_one(page.Account, 1).balance == balance
+        assert session.get_one(page.Account, 1).balance == TOTAL
 
 
 def take_by_helper(page: Any, session: Session) -> None:

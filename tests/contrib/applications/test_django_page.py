@@ -47,9 +47,9 @@ LOAD_BEFORE_THE_LOCK = {
     "super().update(request, *args, **kwargs)": "super().perform_update(serializer)",
     "return super().get_object(request, object_id, from_field)": "return account",
 }
-RELEASE_BEFORE_THE_COMMIT = {", transaction=True": ", transaction=False"}
+RELEASE_BEFORE_THE_COMMIT = {"wait=5, **options": "wait=5, transaction=False"}
 LOSE_THE_LOCK = {
-    "transaction=True):\n        yield\n": """transaction=True, ttl=1) as grant:
+    "**options):\n        yield\n": """ttl=1, **options) as grant:
         yield
         hf.force_release(grant.key, token=grant.token, reason="test", operator="test")
         block_until(lambda: grant.is_lost)

@@ -41,10 +41,9 @@ PATIENT = ("WAIT_SECONDS = 5", "WAIT_SECONDS = 50")
 STORE_IN_DATABASE = ('f"memory://{uuid4()}"', 'os.environ["DATABASE_URL"]')
 NO_TRANSACTION = (", transaction=session", "")
 OPTION_FALSE = (", transaction=session", ", transaction=False")
-NO_REFRESH = ("session.refresh(user)", "pass")
 QUERY_FOR_UPDATE = (
-    "session.refresh(user)",
-    "user = session.scalar(select(User).with_for_update())",
+    "user.balance += amount",
+    "session.scalar(select(User).with_for_update()).balance += amount",
 )
 DEFAULT_ISOLATION = (", isolation_level=ISOLATION", "")
 OPEN_AUTHENTICATION = ("session.commit()  # returns", "# returns")
@@ -129,13 +128,10 @@ def test_racing_deposits_both_count(sqlalchemy_url: str, start, observer, edits)
     assert not observer.is_locked(KEY)
 
 
-@pytest.mark.parametrize(
-    "edits",
-    [(NO_TRANSACTION,), (NO_REFRESH,), (NO_TRANSACTION, QUERY_FOR_UPDATE)],
-    ids=["no_transaction", "no_refresh", "query_for_update"],
-)
-def test_both_deposits_count_without_a_remedy(sqlalchemy_url: str, start, observer, edits) -> None:
-    assert start(sqlalchemy_url, *edits).race(observer) == TOTAL
+def test_session_that_is_not_named_is_reloaded_by_its_first_query(
+    sqlalchemy_url: str, start, observer
+) -> None:
+    assert start(sqlalchemy_url, NO_TRANSACTION, QUERY_FOR_UPDATE).race(observer) == TOTAL
 
 
 def test_control_with_the_option_false_loses_a_deposit(
@@ -156,10 +152,9 @@ def test_deposit_at_repeatable_read_is_refused_after_an_earlier_read(
     ("edits", "balances"),
     [
         ((), [TOTAL]),
-        ((OPTION_FALSE,), AMOUNTS),
-        ((NO_TRANSACTION, ("await session.refresh(user)", "pass")), [TOTAL]),
+        ((("wait=WAIT_SECONDS", "wait=WAIT_SECONDS, transaction=False"),), AMOUNTS),
     ],
-    ids=["unchanged", "option_false", "no_remedy"],
+    ids=["unchanged", "option_false"],
 )
 def test_asynchronous_view_loses_a_deposit_only_with_the_option_false(
     postgres_url: str, start, observer, edits, balances

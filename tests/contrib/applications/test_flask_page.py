@@ -42,9 +42,6 @@ LOGIN = {"name": "ann", "password": "secret"}
 
 PATIENT = ("LOCK_WAIT_SECONDS=5", "LOCK_WAIT_SECONDS=50")
 IMPATIENT = ("LOCK_WAIT_SECONDS=50", "LOCK_WAIT_SECONDS=0")
-NO_TRANSACTION = (", transaction=db.session", "")
-NO_REFRESH = ("db.session.refresh(current_user)", "pass")
-SECOND_QUERY = ("db.session.refresh(current_user)", "db.first_or_404(db.select(User))")
 DEFAULT_ISOLATION = ('{"isolation_level": isolation}', "{}")
 COMMIT_IN_BLOCK = ("balance = current_user.balance", "db.session.commit()")
 COMMIT_IN_HOOK = (
@@ -58,8 +55,8 @@ ROLL_BACK = ("def answer_unknown(error):", "def answer_unknown(error):\n    db.s
 LOSE_LOCK = (
     ("import holdfast\n", "import holdfast\nfrom kit.waiting import block_until\n"),
     (
-        "wait=wait, transaction=db.session):",
-        "wait=wait, transaction=db.session, ttl=1) as grant:",
+        "wait=wait):",
+        "wait=wait, ttl=1) as grant:",
     ),
     ("+= amount", "+= amount; FORCE; block_until(lambda: grant.is_lost)"),
     ("FORCE", 'hf.force_release(grant.key, token=grant.token, reason="test", operator="test")'),
@@ -127,15 +124,10 @@ def test_racing_deposits_both_count(sqlalchemy_url: str, start, observer, edits)
     assert not observer.is_locked(KEY)
 
 
-@pytest.mark.parametrize("edit", [NO_REFRESH, SECOND_QUERY], ids=["no_refresh", "second_query"])
-def test_plain_lock_needs_no_reload(sqlalchemy_url: str, start, observer, edit) -> None:
-    assert start(sqlalchemy_url, NO_TRANSACTION, edit).race(observer) == TOTAL
-
-
 def test_control_with_the_option_false_loses_a_deposit(
     sqlalchemy_url: str, start, observer
 ) -> None:
-    edit = (", transaction=db.session", ", transaction=False")
+    edit = ("wait=wait", "wait=wait, transaction=False")
     assert start(sqlalchemy_url, edit).race(observer) in AMOUNTS
 
 

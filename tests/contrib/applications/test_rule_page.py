@@ -1,4 +1,4 @@
-"""Tests of the program of docs/guide/locks-and-databases.md, and of what the page says about reloading a row."""
+"""Tests of the program of docs/guide/locks-and-databases.md, whose account is loaded before the lock."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 from holdfast.fencing.sql import SqlGuard, fences_table
 
 from .deposit_races import AMOUNTS, TOTAL, DepositRace
-from .page_programs import GUIDE, Edit, apply_edits, import_program, read_blocks
+from .page_programs import Edit, apply_edits, import_program, read_blocks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -21,16 +21,10 @@ pytestmark = pytest.mark.sampled("sqlalchemy_url")
 
 PAGE = "locks-and-databases.md"
 (PROGRAM,) = read_blocks(PAGE)
-REFRESH = "session.refresh(account)"
-RELOADS = {
-    REFRESH: "{}",
-    "session.get(Account, account_id, populate_existing=True)": "account_id = 1; {}",
-    "select(Account).execution_options(populate_existing=True)": "session.scalar({})",
-    "session.expire_all()": "{}",
-}
-"""The page's ways to reload a row, each with the statement that uses it."""
-STALE_READS = {
+CHANGE = "account.balance += amount"
+READS = {
     "no_query": "pass",
+    "refresh": "session.refresh(account)",
     "get": "account = session.get(Account, 1)",
     "query": "account = session.scalar(select(Account))",
     "for_update": "account = session.scalar(select(Account).with_for_update())",
@@ -72,24 +66,14 @@ def test_program_prints_the_balance_shown(monkeypatch: pytest.MonkeyPatch, capsy
     assert capsys.readouterr().out == "10\n"
 
 
-@pytest.mark.parametrize("reload", RELOADS)
-def test_each_reload_of_the_page_makes_both_deposits_count(
-    sqlalchemy_url: str, race, reload: str
-) -> None:
-    assert f"`{reload}`" in (GUIDE / PAGE).read_text()
-    assert race(sqlalchemy_url, (REFRESH, RELOADS[reload].format(reload))) == TOTAL
-
-
 def test_sqlite_needs_no_isolation_level(race, tmp_path) -> None:
     assert race(f"sqlite:///{tmp_path}/bank.db", isolation=None) == TOTAL
 
 
-@pytest.mark.parametrize("read", STALE_READS)
-def test_both_deposits_count_without_a_reload(sqlalchemy_url: str, race, read: str) -> None:
-    assert (
-        race(sqlalchemy_url, (REFRESH, STALE_READS[read]), (", transaction=session", "")) == TOTAL
-    )
+@pytest.mark.parametrize("read", READS)
+def test_both_deposits_count_however_the_block_reads(sqlalchemy_url: str, race, read: str) -> None:
+    assert race(sqlalchemy_url, (CHANGE, f"{READS[read]}; {CHANGE}")) == TOTAL
 
 
 def test_control_with_the_option_false_loses_a_deposit(sqlalchemy_url: str, race) -> None:
-    assert race(sqlalchemy_url, (", transaction=session", ", transaction=False")) in AMOUNTS
+    assert race(sqlalchemy_url, ("wait=50", "wait=50, transaction=False")) in AMOUNTS

@@ -130,15 +130,9 @@ def race_two_deposits(source):
     [
         pytest.param(WORKER, 2, id="commit in the body"),
         pytest.param(move_commit_after_task(WORKER), 2, id="commit after the task"),
-        pytest.param(remove(WORKER, ", populate_existing=True"), 2, id="no refresh"),
-        pytest.param(
-            remove(move_commit_after_task(WORKER), ", lock_transaction=Session"),
-            2,
-            id="no lock_transaction",
-        ),
         pytest.param(
             move_commit_after_task(WORKER).replace(
-                "lock_transaction=Session", "lock_transaction=False"
+                "lock_wait=5", "lock_wait=5, lock_transaction=False"
             ),
             1,
             id="control: the option False",

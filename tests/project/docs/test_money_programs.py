@@ -54,6 +54,7 @@ SEARCHED_IN_THE_SHOP = {"examples/oscar/billing/payments.py:pay", "docs/guide/ch
 """tests/project/examples/checkout/test_project.py holds the page equal to the example."""
 
 WITHOUT_A_PROVIDER = {
+    "README.md": "tests/project/docs/test_readme_transfers.py",
     # These add to a balance in their own database. Their fault is a lost update, which their tests provoke.
     "docs/guide/celery.md": "tests/contrib/celery_tasks/test_celery_page.py",  # its payment task only calls `collect`
     "docs/guide/coming-from.md": "tests/contrib/applications/test_advisory_port.py",

@@ -1,4 +1,4 @@
-"""Tests the figures of docs/guide/limitations.md for the cost of watching SQLAlchemy. `pytest -rP` prints the table's rows."""
+"""Tests the figures of docs/internals/performance.md for the cost of watching SQLAlchemy. `pytest -rP` prints the table's rows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from kit.mysql import to_sqlalchemy_url
 
-PAGE = Path(__file__).parents[3] / "docs" / "guide" / "limitations.md"
+PAGE = Path(__file__).parents[3] / "docs" / "internals" / "performance.md"
 PROGRAM = Path(__file__).parents[3] / "bench" / "in_process" / "transaction_cost.py"
 TOLERANCE_POINTS = 3
 """By how many percentage points a figure may differ, because the counts depend on the versions of Python and the driver."""
@@ -48,6 +48,9 @@ def test_client_adds_the_calls_shown_and_none_to_django(
     ]
     print(f"| {database} | {' | '.join(cells)} |")  # noqa: T201 - the page's row
 
-    (row,) = re.findall(rf"^\| {database}\b.*", PAGE.read_text(), re.MULTILINE)
+    section = (
+        PAGE.read_text().partition("\n## Transactions without a lock\n")[2].partition("\n## ")[0]
+    )
+    (row,) = re.findall(rf"^\| {database}\b.*", section, re.MULTILINE)
     shown = [int(each) for each in re.findall(r"(\d+) %", row)]
     assert percents == pytest.approx(shown, abs=TOLERANCE_POINTS)
