@@ -72,10 +72,9 @@ collect = define_payment(transaction=False)
 collect()
 hf.reconcile(collect)
 """
-ALL_HOOKS = ["dialect", "session"]
-"""The hooks of SQLAlchemy. Django gets no lasting wrapper."""
-HOOKS_AFTER_A_LOCK = ["signal", *ALL_HOOKS]
-"""A lock also asks Django for the connections that are opened under it."""
+ALCHEMY_HOOKS = ["dialect", "session"]
+ALL_HOOKS = ["signal", *ALCHEMY_HOOKS]
+"""The hooks of SQLAlchemy, and the receiver of Django's new connections. Django gets no lasting wrapper."""
 
 
 @pytest.fixture
@@ -90,7 +89,7 @@ def list_hooks_after(tmp_path):
 def test_client_starts_the_watching_and_its_locks_leave_no_wrapper(list_hooks_after):
     first = f"assert list_hooks() == {ALL_HOOKS}"
     hooks = list_hooks_after(FRAMEWORKS, CLIENT, first, CELERY, WITHOUT_TRANSACTIONS)
-    assert hooks == HOOKS_AFTER_A_LOCK
+    assert hooks == ALL_HOOKS
 
 
 def test_program_with_only_core_keeps_its_lock_without_loading_the_orm(list_hooks_after):
@@ -135,7 +134,7 @@ for key, each in {"own": own, "other": other}.items():
     each.commit()
     assert not hf.is_locked(key)
 """
-    assert list_hooks_after(CLIENT, FRAMEWORKS, program) == HOOKS_AFTER_A_LOCK
+    assert list_hooks_after(CLIENT, FRAMEWORKS, program) == ALL_HOOKS
 
 
 @pytest.mark.parametrize(
@@ -147,10 +146,10 @@ for key, each in {"own": own, "other": other}.items():
     ],
 )
 def test_declaration_starts_the_watching_before_any_call(list_hooks_after, declaration):
-    assert list_hooks_after(CLIENT, FRAMEWORKS, CELERY, declaration) == ALL_HOOKS
+    assert list_hooks_after(CLIENT, FRAMEWORKS, CELERY, declaration) == ALCHEMY_HOOKS
 
 
-@pytest.mark.parametrize(("given", "hooks"), [(True, ALL_HOOKS), (False, [])])
+@pytest.mark.parametrize(("given", "hooks"), [(True, ALCHEMY_HOOKS), (False, [])])
 def test_unpickled_option_watches_like_a_declared_one(list_hooks_after, given, hooks):
     data = pickle.dumps(TransactionOption(print, given))
     assert list_hooks_after(FRAMEWORKS, f"import pickle; pickle.loads({data!r})") == hooks
@@ -180,7 +179,7 @@ for given in (session, orm.scoped_session(orm.sessionmaker()), lambda: session, 
     with pytest.raises(TypeError, match="needs SQLAlchemy 2, not 1.4.54"):
         hf.once("o", transaction=given)(lambda db: 1)
 """
-    assert list_hooks_after(FRAMEWORKS, old, CLIENT, program) == []
+    assert list_hooks_after(FRAMEWORKS, old, CLIENT, program) == ["signal"]
 
 
 def check_late_declarations(kind):
