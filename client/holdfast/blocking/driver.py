@@ -338,11 +338,11 @@ def _needs_reuse_or_own_session(options: LockOptions) -> bool:
 
 
 def _needs_loop_for_release(hold: ClientHold) -> bool:
-    """Return whether a release must report a failure, check a time limit or the lease, or end the span of a traced lock."""
+    """Return whether a release must report a failure, check a time limit or the lease, end a span, or wait for lenders."""
     has_extra_step = (
         hold.outcome is not None or hold.time_limit is not None or hold.on_end is not None
     )
-    return has_extra_step or not hold.session.is_healthy()
+    return has_extra_step or bool(hold.lenders) or not hold.session.is_healthy()
 
 
 def _undo_acquire(hold: ClientHold) -> None:

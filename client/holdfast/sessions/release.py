@@ -85,6 +85,8 @@ async def send_release(
         session.forget(hold)
         if not session.is_open:
             session.end_if_retired_and_idle()
+        if hold.lenders and not hold.is_attempt:
+            await _wait_for_lenders(hold)
         return True
     if response.code in cleanup.HOLD_ENDED_CODES:
         await _follow_end_of_hold(session, hold, response, is_first_copy=not final.may_have_acted)
@@ -92,6 +94,14 @@ async def send_release(
     session.warn("release of token %d was refused: %s", hold.token, error_from_response(response))
     session.clean_up(hold)
     return False
+
+
+async def _wait_for_lenders(hold: ClientHold) -> None:
+    """Wait briefly for the release of the lenders that only `hold` still used. The caller may ask for their keys next."""
+    for lender in hold.list_with_lenders()[1:]:
+        if lender.state == "released":
+            lender.session.clean_up(lender)
+            await lender.session.wait_for_cleanup(lender)
 
 
 async def _follow_end_of_hold(

@@ -205,3 +205,9 @@ def test_programs_of_rare_states_and_found_faults_keep_the_properties(runner):
         name for name, (program, state) in CASES.items() if state not in check(runner, program)
     ]
     assert not missed
+
+
+@pytest.mark.parametrize("setup", [SESSION_SETUP, ASYNC_SETUP])
+def test_block_that_commits_frees_its_borrowed_key_at_once(runner):
+    request = Block("request", (change("a"), Locked("with", "ab", (Action("commit"),))))
+    assert "kept key taken again" in check(runner, Program(((request,),)))
