@@ -26,7 +26,10 @@ SOON_SECONDS = 1.0
 QUERY = -1
 """The `count` of a cancellation that strikes a query of its own, before the step."""
 CONNECTION_QUERY = -2
-"""The same for a query that bypasses the session, as those of Holdfast do. It neither flushes nor shows the session its error."""
+"""The same, or a lost connection, for a query that bypasses the session, as those of Holdfast do.
+
+It neither flushes nor shows the session its error.
+"""
 
 _HARMLESS = ("read", "attribute", "flush", "commit", "close", "repeat")
 """The actions after which a session that had nothing to commit certainly still has nothing."""
@@ -293,7 +296,11 @@ class Run:
             raise LookupError
         if kind == "interrupt":
             raise Interrupt
-        if kind.startswith("lose "):
+        if kind.startswith("lose ") and count == CONNECTION_QUERY:
+            connection = await self._application.find_connection()
+            self._application.server.proxy.interrupt(0, "request", "cut")
+            await connection.exec_driver_sql("SELECT 1")
+        elif kind.startswith("lose "):
             self._application.server.proxy.interrupt(count, kind.removeprefix("lose "), "cut")
         elif count == QUERY:
             self._awaits_left = 0

@@ -15,8 +15,12 @@ These are the exceptions. "What watching guarantees" in docs/reference/framework
 | failed commit in Django: on a lost connection, the transaction can count as open until the request ends | release |
 | result on an open connection: without a result, keys may wait until the caller's connection begins again or closes | release |
 | cancelled question: a cancellation in a query of Holdfast discards the connection, as in a query of the caller | no interference |
+| reload: a grant reloads the objects of an `AsyncSession`, so it can meet a lost connection first | no interference |
 | cancelled release: the cancellation replaces an exception that is on its way, as in any `finally` | no interference |
 | asyncpg's two errors: a lost connection is a `DBAPIError` during a request, and an `InterfaceError` after one | no interference |
+
+Holdfast also changes a transaction on purpose: it reloads objects, refuses an old snapshot, and stops a commit after a lost lock.
+These programs have one worker and lose no lock, so `plain_locks/` tests that.
 
 The listeners of Holdfast stay for the whole process, so the runs without it cannot show the effect of its question for the
 isolation level. `test_transaction_ends.py` tests that, and other cases that no generated program reaches.
@@ -29,6 +33,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import itertools
 import os
 from dataclasses import replace
 
@@ -99,7 +104,10 @@ class Comparison:
         if _has_abandoned_commit(program, disturbance, guarded.cancelled_at):
             violations = [each for each in violations if not each.startswith("exclusion")]
         outcome, bare = self._normalize(guarded.outcome), []
-        for each in self._generate_bare_outcomes(program, disturbance, guarded.cancelled_at):
+        for each in itertools.chain(
+            self._generate_bare_outcomes(program, disturbance, guarded.cancelled_at),
+            self._generate_failed_reloads(program, disturbance, guarded),
+        ):
             bare.append(self._normalize(each))
             if bare[-1] == outcome:
                 break
@@ -134,6 +142,17 @@ class Comparison:
             for count in range(disturbance.count):
                 for kind in {disturbance.kind, "lose request"}:
                     yield self._run(program, Disturbance(kind, disturbance.step, count)).outcome
+
+    def _generate_failed_reloads(self, program, disturbance, guarded):
+        """Yield the outcome of a query that meets the lost connection, for each guarded part that has raised before its steps."""
+        may_reload = self.application.is_async and program.owner != CONNECTION
+        if not (may_reload and disturbance and disturbance.kind.startswith("lose ")):
+            return
+        names = list_steps(program.root)
+        for position in guarded.error_indexes:
+            if names[position] in GUARDS and position >= disturbance.step:
+                query = Disturbance("lose request", position, CONNECTION_QUERY)
+                yield self._run(program, query).outcome
 
     def _generate_cancelled_outcomes(self, program, kind, position):
         names = list_steps(program.root)
