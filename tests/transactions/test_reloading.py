@@ -13,6 +13,7 @@ from sqlalchemy import (
     JSON,
     ForeignKey,
     NullPool,
+    String,
     create_engine,
     event,
     exc,
@@ -28,10 +29,12 @@ from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import Mapped, Session, mapped_column, relationship, selectinload
 
 import holdfast
+from holdfast.transactions.sqlalchemy import loaded_objects, reloading
+from kit.mysql import to_sqlalchemy_url
 
 
 class Base(orm.DeclarativeBase):
-    pass
+    registry = orm.registry(type_annotation_map={str: String(20)})
 
 
 @dataclass
@@ -367,6 +370,153 @@ def test_key_for_each_object_takes_one_read_for_each(hf, bank, session, count):
     with record_statements(bank.engine) as statements:
         total = sum(hf.locked(f"accounts/{it.id}")(lambda it=it: it.balance)() for it in accounts)
     assert (total, len(statements)) == (10 * count, count)
+
+
+@pytest.mark.parametrize("autobegin", [True, False])
+def test_reading_an_expired_attribute_leaves_a_session_without_a_transaction(hf, bank, autobegin):
+    with Session(bank.engine, expire_on_commit=False, autobegin=autobegin) as session:
+        with session.begin():
+            accounts = session.scalars(select(Account).options(selectinload(Account.cards))).all()
+        for each in accounts:
+            with hf.lock(f"{each.name}/{len(each.cards)}"), session.begin():
+                each.balance += 1
+    assert bank.read("SELECT sum(balance) FROM accounts") == [(3,)]
+
+
+def test_deleted_object_stays_readable_with_its_latest_values(hf, bank, session):
+    account = session.get(Account, 1)
+    card = account.cards[0]
+    document = session.get(Document, 1)
+    bank.commit("UPDATE documents SET words = 5")
+    with hf.lock("k"):
+        session.delete(document)
+        session.flush()
+        assert document.words == 5
+        account.cards.clear()
+        session.commit()
+    assert (document.words, card.spent) == (5, 0)
+
+
+@pytest.mark.filterwarnings("ignore:This collection has been invalidated")
+@pytest.mark.parametrize("is_read_again", [False, True])
+def test_collection_in_a_variable_can_still_be_changed(hf, bank, session, is_read_again):
+    account = session.get(Account, 1)
+    cards = account.cards
+    bank.commit(ADD_CARD)
+    with hf.lock("k"):
+        assert not is_read_again or len(account.cards) == 2
+        cards.pop()
+        session.flush()
+        cards.append(Card(number=3))
+        session.commit()
+    assert bank.read("SELECT number, account_id FROM cards ORDER BY 1") == [(2, 1), (3, 1)]
+
+
+@pytest.mark.parametrize("name", ["before_flush", "after_flush", "before_commit", "after_commit"])
+def test_listener_can_take_a_lock(hf, bank, session, name):
+    account, seen = session.get(Account, 1), []
+    event.listen(session, name, lambda *_: seen.append(read_in_block(hf, lambda: account.name)))
+    account.balance += 1
+    session.commit()
+    assert (seen, bank.read("SELECT sum(balance) FROM accounts")) == (["old"], [(1,)])
+
+
+@pytest.fixture
+def many(hf, bank, session):
+    """The accounts of a session that is so large that a grant looks only at the objects that have been loaded again."""
+    bank.add_accounts(loaded_objects.SCANNED_OBJECTS_MAX)
+    accounts = session.scalars(select(Account).order_by(Account.id)).all()
+    with hf.lock("first"):
+        return accounts
+
+
+def test_grant_looks_only_at_what_was_loaded_since_the_previous_one(hf, many, monkeypatch):
+    counts = []
+
+    def count(session):
+        counts.append(len(found := loaded_objects.list_candidates(session)))
+        return found
+
+    monkeypatch.setattr(reloading, "list_candidates", count)
+    for each in many[:4]:
+        with hf.lock(f"accounts/{each.id}"):
+            each.balance += 1
+    assert counts == [0, 1, 1, 1]
+
+
+def assign(session, account):
+    account.balance = 0
+    session.flush()
+
+
+def attach_again(session, account):
+    session.expunge(account)
+    session.add(account)
+
+
+@pytest.mark.parametrize(
+    "load",
+    [
+        lambda _, account: (account.balance, account.cards),
+        lambda _, account: account.cards,
+        lambda session, account: session.refresh(account),
+        lambda session, _: session.scalars(
+            select(Account).options(selectinload(Account.cards))
+        ).all(),
+        assign,
+        attach_again,
+    ],
+    ids=["attributes", "collection", "refresh", "query", "assignment", "attachment"],
+)
+def test_large_session_reloads_what_was_loaded_between_two_grants(hf, bank, session, many, load):
+    session.expire_on_commit = False
+    account, document, new = many[0], session.get(Document, 1), Account(id=4)
+    load(session, account)
+    session.add(new)
+    session.commit()
+    bank.commit(DEPOSIT, ADD_CARD, "UPDATE documents SET words = 5")
+    with hf.lock("k"):
+        assert (len(account.cards), account.balance) == (2, 10)
+        assert (document.words, new.balance) == (5, 10)
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_stream_that_is_older_than_the_first_grant_gives_no_stale_object(
+    hf, bank, session, is_known
+):
+    bank.add_accounts(size := loaded_objects.SCANNED_OBJECTS_MAX + 1)
+    known = session.scalars(select(Account)).all() if is_known else []
+    stream = session.scalars(select(Account).execution_options(yield_per=size))
+    known += stream.fetchmany(size)
+    with hf.lock("first"):
+        pass
+    rest = stream.all()
+    bank.commit(DEPOSIT)
+    with hf.lock("k"):
+        assert [each.balance for each in rest] == [10] * 3
+
+
+def test_large_session_reloads_what_it_was_flushing_at_the_previous_grant(hf, bank, session, many):
+    session.expire_on_commit = False
+    event.listen(session, "after_flush", lambda *_: read_in_block(hf, int))
+    many[0].balance = 1
+    session.commit()
+    bank.commit(DEPOSIT)
+    assert read_in_block(hf, lambda: many[0].balance) == 11
+
+
+def test_lock_in_a_loop_over_a_stream_of_mariadb_ends_no_stream(hf, mariadb_url):
+    bank = Bank(to_sqlalchemy_url(mariadb_url))
+    engine = bank.engine.execution_options(isolation_level="READ COMMITTED")
+    with Session(engine) as session:
+        accounts = []
+        for each in session.scalars(select(Account).execution_options(yield_per=1)):
+            with hf.lock(f"accounts/{each.id}"):
+                assert each.name == "old"
+                accounts.append(each)
+        bank.commit(DEPOSIT)
+        with hf.lock("k"):
+            assert [each.balance for each in accounts] == [10] * 3
 
 
 # -- asynchronous sessions

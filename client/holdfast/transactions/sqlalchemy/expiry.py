@@ -12,13 +12,17 @@ replaced such a value, such as a commit or an UPDATE, makes this module forget i
 
 from __future__ import annotations
 
+import contextlib
 import weakref
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from sqlalchemy import event
-from sqlalchemy.orm import Session, attributes
+from sqlalchemy.orm import Session, attributes, exc
 
+from holdfast.errors import Unsuitable
+from holdfast.transactions.sqlalchemy.held_collections import HeldCollection, expire_and_list_held
 from holdfast.transactions.sqlalchemy.listeners import ensure_listener, mutex
+from holdfast.transactions.sqlalchemy.loaded_objects import note_load
 from holdfast.transactions.sqlalchemy.object_states import copy_values, restore_values
 
 if TYPE_CHECKING:
@@ -28,9 +32,21 @@ if TYPE_CHECKING:
 
     from holdfast.transactions.sqlalchemy.object_states import AttributeNames, State
 
-type _EarlierValues = weakref.WeakKeyDictionary[State, dict[str, object]]
 
-_earlier: Final[weakref.WeakKeyDictionary[Session, _EarlierValues]] = weakref.WeakKeyDictionary()
+class _Expired(NamedTuple):
+    """What this module has taken from one object."""
+
+    values: dict[str, object]
+    held: list[HeldCollection]
+
+
+type _Objects = weakref.WeakKeyDictionary[State, _Expired]
+
+_expired: Final[weakref.WeakKeyDictionary[Session, dict[Mapper[Any], _Objects]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The objects of each session by their base mapper, so that an UPDATE looks at no object of another class."""
+
 _watched_mappers: Final[weakref.WeakSet[Mapper[Any]]] = weakref.WeakSet()
 
 
@@ -41,41 +57,52 @@ def expire_attributes(
 
     `is_flushed` says that the session has no changes. Otherwise SQLAlchemy must remember to which collection an object has moved.
     """
-    earlier = _find_earlier_values(session)
+    objects = _get_objects(session, state.mapper.base_mapper)
     _watch_mapper(state.mapper)
-    values = earlier.pop(state, {}) | copy_values(state, expiring)
+    values, held = objects.pop(state, None) or ({}, [])
+    values |= copy_values(state, expiring)
     instance, loaded = state.obj(), state.dict
-    session.expire(instance, expiring)
+    held += expire_and_list_held(session, state, expiring)
     if is_flushed and all(map(loaded.keys().isdisjoint, (names.reloadable, names.irreplaceable))):
         # Only an expiry without names makes `Session.get` look whether the row still exists. No relationship is left along which
         # it could cascade. The primary key stays readable, so that the application can name the row in a locking read.
         key = {name: loaded[name] for name in names.key if name in loaded}
         session.expire(instance)
         loaded.update(key)
-    earlier[state] = values
+    objects[state] = _Expired(values, held)
 
 
 def forget_values(statement: ORMExecuteState) -> None:
-    """Forget the earlier values of the objects whose rows `statement` is about to change."""
-    if not statement.is_insert and (earlier := _earlier.get(statement.session)):
-        bases = {each.base_mapper for each in statement.all_mappers}
-        for state in [each for each in earlier if each.mapper.base_mapper in bases]:
-            del earlier[state]
+    """Forget the earlier values of the objects whose rows `statement` is about to update."""
+    if statement.is_update and (by_mapper := _expired.get(statement.session)):
+        for base in by_mapper.keys() & {each.base_mapper for each in statement.all_mappers}:
+            holding = [(state, each.held) for state, each in by_mapper[base].items() if each.held]
+            by_mapper[base] = weakref.WeakKeyDictionary(
+                {state: _Expired({}, held) for state, held in holding}
+            )
 
 
 def has_expired_objects(session: Session) -> bool:
     """Return whether this module has expired an attribute in `session` that would otherwise be loaded."""
-    return bool(_earlier.get(session))
+    return any(_expired.get(session, {}).values())
 
 
-def _find_earlier_values(session: Session) -> _EarlierValues:
-    if (earlier := _earlier.get(session)) is None:
-        earlier = _earlier[session] = weakref.WeakKeyDictionary()
+def _get_objects(session: Session, base: Mapper[Any]) -> _Objects:
+    if (by_mapper := _expired.get(session)) is None:
+        by_mapper = _expired[session] = {}
         ensure_listener(session, "persistent_to_detached", _restore_object, wider=Session)
-        ensure_listener(session, "after_flush", _forget_flushed_relationships, wider=Session)
+        ensure_listener(session, "deleted_to_detached", _restore_object, wider=Session)
         # A session that is never closed detaches its objects without an event.
-        weakref.finalize(session, _restore_objects, earlier).atexit = False
-    return earlier
+        weakref.finalize(session, _restore_objects, by_mapper).atexit = False
+    if (objects := by_mapper.get(base)) is None:
+        objects = by_mapper[base] = weakref.WeakKeyDictionary()
+    return objects
+
+
+def _find_expired(session: Session, state: State, *, remove: bool = False) -> _Expired | None:
+    if not (objects := _expired.get(session, {}).get(state.mapper.base_mapper)):
+        return None
+    return objects.pop(state, None) if remove else objects.get(state)
 
 
 def _watch_mapper(mapper: Mapper[Any]) -> None:
@@ -87,33 +114,50 @@ def _watch_mapper(mapper: Mapper[Any]) -> None:
 
 
 def _note_expiry(state: State, names: Iterable[str] | None) -> None:
-    if (session := state.session) is None or not (earlier := _earlier.get(session)):
+    if (session := state.session) is None or session not in _expired:
         return
-    if names is None:
-        earlier.pop(state, None)
-    else:
-        _forget_names(earlier.get(state, {}), names)
+    if (expired := _find_expired(session, state, remove=names is None)) and names is not None:
+        _forget_names(expired, names)
 
 
-def _forget_names(values: dict[str, object], names: Iterable[str]) -> None:
+def _forget_names(expired: _Expired, names: Iterable[str]) -> None:
     for name in names:
-        values.pop(name, None)
+        expired.values.pop(name, None)
 
 
-def _forget_flushed_relationships(session: Session, _: object) -> None:
-    """Forget the relationships of changed objects, because a backref changes a collection without loading it."""
-    if earlier := _earlier.get(session):
-        for state in map(attributes.instance_state, session.dirty):
-            changed = [it.key for it in state.mapper.relationships if it.uselist]
-            _forget_names(earlier.get(state, {}), changed)
+def prepare_flush(session: Session) -> None:
+    """Pass on the changes of held collections, and load the objects whose rows are about to go."""
+    if not has_expired_objects(session):
+        return
+    for instance in session.dirty:
+        if expired := _find_expired(session, attributes.instance_state(instance)):
+            for each in expired.held:
+                each.pass_changes_on(session, instance)
+    for instance in session.deleted:
+        if expired := _find_expired(session, attributes.instance_state(instance)):
+            # The application has not asked for this read, so a missing row or an old snapshot must not fail its flush.
+            with contextlib.suppress(exc.ObjectDeletedError, Unsuitable):
+                for name in list(expired.values):
+                    getattr(instance, name)
+
+
+def note_flush(session: Session, _: object) -> None:
+    """Count assigned values as loaded. Forget the collections of changed objects, which a backref changes without loading them."""
+    for state in map(attributes.instance_state, session.dirty):
+        note_load(state, is_flushed=True)
+        if expired := _find_expired(session, state):
+            _forget_names(expired, [it.key for it in state.mapper.relationships if it.uselist])
 
 
 def _restore_object(session: Session, instance: object) -> None:
-    if instance is not None and (earlier := _earlier.get(session)):
-        restore_values(instance, earlier.pop(attributes.instance_state(instance), {}))
+    if instance is None:
+        return
+    if expired := _find_expired(session, attributes.instance_state(instance), remove=True):
+        restore_values(instance, expired.values)
 
 
-def _restore_objects(earlier: _EarlierValues) -> None:
-    for state, values in list(earlier.items()):
-        if (instance := state.obj()) is not None:
-            restore_values(instance, values)
+def _restore_objects(by_mapper: dict[Mapper[Any], _Objects]) -> None:
+    for objects in by_mapper.values():
+        for state, expired in list(objects.items()):
+            if (instance := state.obj()) is not None:
+                restore_values(instance, expired.values)

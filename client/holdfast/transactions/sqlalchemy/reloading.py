@@ -33,8 +33,12 @@ from holdfast.transactions.sqlalchemy.expiry import (
     expire_attributes,
     forget_values,
     has_expired_objects,
+    note_flush,
+    prepare_flush,
 )
 from holdfast.transactions.sqlalchemy.listeners import ensure_listener, mutex
+from holdfast.transactions.sqlalchemy.loaded_objects import list_candidates, note_expired, note_load
+from holdfast.transactions.sqlalchemy.mysql_streams import is_streaming
 from holdfast.transactions.sqlalchemy.object_states import AttributeNames, select_unchanged
 from holdfast.transactions.sqlalchemy.refreshing import find_overwritten_column, refresh_attributes
 from holdfast.transactions.sqlalchemy.selection import resolve_owner
@@ -50,6 +54,7 @@ from holdfast.transactions.uses import find_latest_grant
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
+    from sqlalchemy import Result
     from sqlalchemy.orm import ORMExecuteState
 
     from holdfast.sessions.hold import ClientHold
@@ -84,6 +89,8 @@ def reload_sessions(
     _watch_loaded_sessions(sessions, hold.granted_at)
     wrappers = []
     for each in sessions:
+        if any(map(is_streaming, list_open_connections(each))):
+            continue  # its next query reloads it, and ends the stream in any case
         if each.identity_map and (wrapper := _find_async_session(each)) is not None:
             wrappers.append(wrapper)
         else:
@@ -132,7 +139,7 @@ def _reload_session(session: Session, granted_at: int) -> None:
 
 def _refresh_shared_session(session: Session) -> None:
     """Reload an asynchronous session, which another task may begin to use meanwhile."""
-    if not (instances := _list_loaded(session)[0]):
+    if not (instances := _list_loaded(session, list(session.identity_map.values()))[0]):
         return
     with _preserve_idleness(session), contextlib.ExitStack() as delays:
         # In one order, so that two reloads cannot wait for each other.
@@ -149,12 +156,11 @@ def _can_query(session: Session) -> bool:
     )
 
 
-def _list_loaded(session: Session) -> tuple[list[object], dict[type, AttributeNames]]:
-    """Return the objects that have something to reload, and the names of their classes' attributes.
-
-    A transaction may take a key for each of its objects, so an object that is expired already must cost very little.
-    """
-    instances, deleted = session.identity_map.values(), session.deleted
+def _list_loaded(
+    session: Session, instances: Sequence[object]
+) -> tuple[list[object], dict[type, AttributeNames]]:
+    """Return those of `instances` that have something to reload, and the names of their classes' attributes."""
+    deleted = session.deleted
     classes = set(map(type, instances))
     names = {it: AttributeNames(attributes.manager_of_class(it).mapper) for it in classes}
     read = attributes.instance_dict
@@ -164,8 +170,9 @@ def _list_loaded(session: Session) -> tuple[list[object], dict[type, AttributeNa
 
 def _expire_objects(session: Session) -> list[object]:
     """Expire what can load itself on access. Return the objects that have other loaded attributes."""
-    instances, names_by_class = _list_loaded(session)
-    is_flushed = not (session.new or session.deleted or session.identity_map.check_modified())
+    ensure_listener(session, "after_flush", note_flush, wider=Session)
+    instances, names_by_class = _list_loaded(session, list_candidates(session))
+    is_flushed = not (session.identity_map.check_modified() or session.new or session.deleted)
     remaining = []
     for each in instances:
         state, names = attributes.instance_state(each), names_by_class[type(each)]
@@ -173,6 +180,7 @@ def _expire_objects(session: Session) -> list[object]:
             expire_attributes(session, state, expiring, names, is_flushed=is_flushed)
         if names.raising and not names.raising.isdisjoint(state.dict):
             remaining.append(each)
+    note_expired(session, remaining)
     return remaining
 
 
@@ -197,7 +205,7 @@ def _watch_loaded_sessions(sessions: Sequence[Session], granted_at: int) -> None
     for each in sessions:
         if each.identity_map and granted_at < _first_grants.get(each, math.inf):
             ensure_listener(each, "do_orm_execute", _note_query, wider=Session)
-            ensure_listener(each, "before_flush", _refuse_outdated_change, wider=Session)
+            ensure_listener(each, "before_flush", _check_flush, wider=Session)
             with mutex.get():
                 _first_grants[each] = min(granted_at, _first_grants.get(each, granted_at))
 
@@ -209,7 +217,12 @@ def _find_missed_grant(session: Session) -> int:
     return granted_at if has_older_objects and _reloaded_at.get(session, 0) < granted_at else 0
 
 
-def _refuse_outdated_change(session: Session, *_: object) -> None:
+def _check_flush(session: Session, *_: object) -> None:
+    _refuse_outdated_change(session)
+    prepare_flush(session)
+
+
+def _refuse_outdated_change(session: Session) -> None:
     """Raise `Unsuitable` if a session that the grant has not reloaded is about to overwrite what was committed meanwhile."""
     if not (_find_missed_grant(session) and _can_query(session)):
         return
@@ -227,7 +240,7 @@ def _refuse_outdated_change(session: Session, *_: object) -> None:
         )
 
 
-def _note_query(query: ORMExecuteState) -> None:
+def _note_query(query: ORMExecuteState) -> Result[Any] | None:
     """Reload a session before its first query under a lock. The load of an attribute is none: it must see no further expiry."""
     if not query.is_select:
         forget_values(query)
@@ -235,10 +248,24 @@ def _note_query(query: ORMExecuteState) -> None:
         # With any listener, SQLAlchemy 2.0 passes `yield_per` on to the query of a `selectinload`, which then fails.
         if query.execution_options.get("yield_per"):
             query.update_execution_options(yield_per=None)
+        if (parent := query.lazy_loaded_from) is not None:
+            note_load(parent)
+            return _load_attribute(query)
     elif query.is_column_load:
         # Reading an attribute has flushed nothing without the lock, and a new object may be only half built.
         if has_expired_objects(query.session):
             query.update_execution_options(autoflush=False)
+        return _load_attribute(query)
     elif granted_at := _find_missed_grant(query.session):
         _refuse_outdated_change(query.session)
         _reload_session(query.session, granted_at)
+    return None
+
+
+def _load_attribute(query: ORMExecuteState) -> Result[Any] | None:
+    """Load what a grant has expired in a session without a transaction, and begin none. Leave any other load to SQLAlchemy."""
+    session = query.session
+    if session.in_transaction() or not has_expired_objects(session):
+        return None
+    with _preserve_idleness(session):
+        return query.invoke_statement().unique().freeze()()

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy.orm import Session
 
 from holdfast.runtime.positions import next_position
-from holdfast.transactions.sqlalchemy import tracking
+from holdfast.transactions.sqlalchemy import loaded_objects, tracking
 from holdfast.transactions.sqlalchemy.listeners import ensure_listener
 from holdfast.transactions.sqlalchemy.sessions import SessionOnlyCommit, find_session_commit
 from holdfast.transactions.sqlalchemy.statements import has_written_since
@@ -127,6 +127,7 @@ def start_watching() -> None:
     """Listen to all sessions."""
     tracking.report_locked_sessions(_note_session)
     tracking.start_watching()
+    loaded_objects.start_watching()
 
 
 def watch_use(use: WatchedUse) -> None:

@@ -29,6 +29,7 @@ from holdfast.stores.own_engines import own_dialects
 from holdfast.transactions.handlers import running_handler, running_handlers
 from holdfast.transactions.sqlalchemy.listeners import SharedListeners, listen_at_one_of, mutex
 from holdfast.transactions.sqlalchemy.mysql_snapshots import report_snapshot
+from holdfast.transactions.sqlalchemy.mysql_streams import note_execution
 from holdfast.transactions.statements import (
     EARLIER_WRITE,
     StatementWatch,
@@ -154,6 +155,7 @@ def _announce_statement(_: object, statement: object, *details: Any) -> None:
             watch.last_task = weakref.ref(task)
     if connection.dialect.name in _MYSQL_DIALECTS:
         report_snapshot(connection, statement)
+        note_execution(connection, context)
 
 
 def find_watch(
