@@ -164,7 +164,10 @@ class AlchemyApplication:
             sqlalchemy_asyncio.create_async_engine if self.is_async else sqlalchemy.create_engine
         )
         url = server.url.set(drivername=f"{server.url.get_backend_name()}+{driver}")
-        self._engine = create(url, pool_size=1, connect_args=_WITHOUT_PREPARING.get(driver, {}))
+        options = {"connect_args": _WITHOUT_PREPARING.get(driver, {})}
+        if server.kind == "mysql":  # at its default level, a read under a lock can be refused
+            options["isolation_level"] = "READ COMMITTED"
+        self._engine = create(url, pool_size=1, **options)
         self._blocking_engine = getattr(self._engine, "sync_engine", self._engine)
         if server.kind == "sqlite":
             sqlalchemy.event.listen(self._engine, "connect", self._configure_sqlite)

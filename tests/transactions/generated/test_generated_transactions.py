@@ -20,7 +20,7 @@ These are the exceptions. "What watching guarantees" in docs/reference/framework
 | asyncpg's two errors: a lost connection is a `DBAPIError` during a request, and an `InterfaceError` after one | no interference |
 
 Holdfast also changes a transaction on purpose: it reloads objects, refuses an old snapshot, and stops a commit after a lost lock.
-These programs have one worker and lose no lock, so `plain_locks/` tests that.
+These programs have one worker, run at READ COMMITTED and lose no lock, so `plain_locks/` tests that.
 
 The listeners of Holdfast stay for the whole process, so the runs without it cannot show the effect of its question for the
 isolation level. `test_transaction_ends.py` tests that, and other cases that no generated program reaches.
