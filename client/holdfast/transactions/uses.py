@@ -140,6 +140,15 @@ class WatchedUse:
         for kept in self._kept:
             if kept.share in kept.hold.users and self._is_needless(kept):
                 kept.hold.session.leave_in_background(kept.hold, kept.share)
+        if self.hold.lenders or self.hold.kept is not None:
+            self._drop_ended_shares()
+
+    def _drop_ended_shares(self) -> None:
+        """End the shares of the transactions that have lent keys to this use, and whose end is not reported yet."""
+        for hold in self.hold.list_with_lenders():
+            for share in hold.list_transaction_uses():
+                if share.is_for_lock and share.has_ended():
+                    hold.session.leave_in_background(hold, share)
 
     def _is_needless(self, kept: _Kept) -> bool:
         if kept.share.has_ended():  # a connection reports its commit only later

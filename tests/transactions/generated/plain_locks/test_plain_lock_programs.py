@@ -23,6 +23,7 @@ These are the exceptions.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 from dataclasses import replace
 
@@ -207,7 +208,8 @@ def test_programs_of_rare_states_and_found_faults_keep_the_properties(runner):
     assert not missed
 
 
-@pytest.mark.parametrize("setup", [SESSION_SETUP, ASYNC_SETUP])
-def test_block_that_commits_frees_its_borrowed_key_at_once(runner):
-    request = Block("request", (change("a"), Locked("with", "ab", (Action("commit"),))))
-    assert "kept key taken again" in check(runner, Program(((request,),)))
+@pytest.mark.parametrize("setup", [SESSION_SETUP, on("postgres", CONNECTION, "asyncpg")])
+def test_block_that_ends_its_transaction_frees_its_borrowed_key_at_once(runner):
+    for keys, end in itertools.product(("a", "ab"), ("commit", "rollback")):
+        request = Block("request", (change("a"), Locked("with", keys, (Action(end),))))
+        assert "kept key taken again" in check(runner, Program(((request,),)))
