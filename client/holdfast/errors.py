@@ -28,7 +28,8 @@ class LossCode(StrEnum):
         SESSION_ENDED: The cluster ended the session.
         MAX_HOLD: The hold exceeded `max_hold`.
         NO_PROGRESS: `grant.progress()` was not called within `progress_within`.
-        CLOSED: The client was closed while the lock was held.
+        CLOSED: The client was closed while the lock was held, or an asynchronous block was interrupted while its Django
+            transaction went on in a thread.
         FORCED: An operator force-released the lock.
         FORKED: This process is a forked child of the holder.
     """

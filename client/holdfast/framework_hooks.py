@@ -19,9 +19,9 @@ def start_watching() -> None:
 
         load_sqlalchemy()
     if "django.db" in modules:
-        from holdfast.transactions.django_snapshots import watch_snapshots
+        from holdfast.transactions.django_uses import watch_connections
 
-        watch_snapshots()
+        watch_connections()
 
 
 def prepare_use(keys: tuple[str, ...], options: LockOptions) -> UseWatch | None:

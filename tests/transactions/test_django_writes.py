@@ -42,6 +42,7 @@ from .test_transactions import (
 __all__ = ["payments", "shop", "timed"]
 
 plain_and_named = pytest.mark.parametrize("options", [{}, {"transaction": True}])
+LASTING_WRAPPERS = ["_UseWrapper"]
 
 
 @pytest.fixture
@@ -72,6 +73,10 @@ def connection_of(shop):
     return connections[shop.database.alias]
 
 
+def list_wrappers(connection):
+    return [type(each).__name__ for each in connection.execute_wrappers]
+
+
 # -- keeping
 
 
@@ -84,7 +89,7 @@ def test_lock_lasts_until_the_end_of_the_transaction_in_which_it_wrote(shop, cap
         write(shop)
         assert state(shop) == "held"
     assert (state(shop), warnings_in(caplog)) == ("released", [])
-    assert connection_of(shop).execute_wrappers == []
+    assert list_wrappers(connection_of(shop)) == LASTING_WRAPPERS
 
 
 def test_lock_ends_with_its_block_after_a_read_an_autocommit_or_with_the_option(shop):
@@ -95,7 +100,7 @@ def test_lock_ends_with_its_block_after_a_read_an_autocommit_or_with_the_option(
         with shop.hf.lock("read"), shop.database.savepoint():
             count_rows(shop)
         assert {state(shop, key) for key in ("autocommit", "option", "read")} == {"released"}
-        assert connection_of(shop).execute_wrappers == connection_of(shop).run_on_commit == []
+    assert list_wrappers(connection_of(shop)) == LASTING_WRAPPERS
 
 
 def test_locks_share_the_first_commit_callback_which_outlasts_savepoints(shop):
@@ -139,7 +144,7 @@ def test_database_that_connects_and_begins_after_the_grant_keeps_the_key(shop, o
         lock.release()
         assert state(shop) == "held"
     assert state(shop) == "released"
-    assert connections[other_database.alias].execute_wrappers == []
+    assert list_wrappers(connections[other_database.alias]) == LASTING_WRAPPERS
 
 
 def test_atomic_requests_keep_the_key_until_the_last_database_commits(shop, other_database):
@@ -165,7 +170,7 @@ def test_release_on_another_thread_leaves_the_key_to_the_transaction(shop):
         shop.in_other_thread(lambda: shop.hf.release_lock(grant)).result(50)
         assert state(shop) == "held"
     assert (state(shop), count_rows(shop)) == ("released", 1)
-    assert connection_of(shop).execute_wrappers == []
+    assert list_wrappers(connection_of(shop)) == LASTING_WRAPPERS
 
 
 def test_wrapper_of_the_application_may_end_before_the_lock(shop):
@@ -176,7 +181,7 @@ def test_wrapper_of_the_application_may_end_before_the_lock(shop):
         shop.book("o")
         lock.release()
         assert state(shop) == "held"
-    assert connection_of(shop).execute_wrappers == []
+    assert list_wrappers(connection_of(shop)) == LASTING_WRAPPERS
 
 
 def test_refused_complete_does_not_end_the_watch_of_writes(shop):
@@ -324,7 +329,7 @@ def test_statement_after_a_loss_raises_and_rolls_back(timed, options):
         lose(timed, **options)
         count_rows(shop)
     assert (raised.value.keys, raised.value.is_committed, count_rows(shop)) == (("k",), False, 0)
-    assert connection_of(shop).execute_wrappers == []
+    assert list_wrappers(connection_of(shop)) == LASTING_WRAPPERS
 
 
 @pytest.mark.parametrize("way", ["bare", "atomic", "savepoint"])

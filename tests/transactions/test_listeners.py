@@ -73,8 +73,8 @@ collect()
 hf.reconcile(collect)
 """
 ALCHEMY_HOOKS = ["dialect", "session"]
-ALL_HOOKS = ["signal", *ALCHEMY_HOOKS]
-"""The hooks of SQLAlchemy, and the receiver of Django's new connections. Django gets no lasting wrapper."""
+ALL_HOOKS = ["signal", "wrapper", *ALCHEMY_HOOKS]
+"""The hooks of SQLAlchemy, the receiver of Django's new connections, and their execute wrapper."""
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def list_hooks_after(tmp_path):
     return run
 
 
-def test_client_starts_the_watching_and_its_locks_leave_no_wrapper(list_hooks_after):
+def test_client_starts_the_watching_and_its_locks_add_no_hook(list_hooks_after):
     first = f"assert list_hooks() == {ALL_HOOKS}"
     hooks = list_hooks_after(FRAMEWORKS, CLIENT, first, CELERY, WITHOUT_TRANSACTIONS)
     assert hooks == ALL_HOOKS
@@ -179,7 +179,7 @@ for given in (session, orm.scoped_session(orm.sessionmaker()), lambda: session, 
     with pytest.raises(TypeError, match="needs SQLAlchemy 2, not 1.4.54"):
         hf.once("o", transaction=given)(lambda db: 1)
 """
-    assert list_hooks_after(FRAMEWORKS, old, CLIENT, program) == ["signal"]
+    assert list_hooks_after(FRAMEWORKS, old, CLIENT, program) == ["signal", "wrapper"]
 
 
 def check_late_declarations(kind):
@@ -216,6 +216,6 @@ connection_created.connect(on_connection)
 with connection.execute_wrapper(wrapper), connection.cursor() as cursor:
     assert cursor.execute("SELECT 1").fetchall() == [(1,)]
 connection_created.disconnect(on_connection)
-assert seen == ["receiver", "wrapper"] and not wrappers
+assert seen == ["receiver", "wrapper"] and wrapper not in wrappers and len(wrappers) == 1
 """
     assert list_hooks_after(FRAMEWORKS, CLIENT, program) == ALL_HOOKS

@@ -272,7 +272,8 @@ def test_level_that_is_not_watched_gets_no_query_wrapper_or_warning(
         shop.define()("o")
     assert (sent[0], len(sent), warnings_in(caplog), shop.state()) == (READ, 2, [], "done")
     if kind is DjangoDatabase:
-        assert connections[shop.database.alias].execute_wrappers == []
+        wrappers = connections[shop.database.alias].execute_wrappers
+        assert [type(each).__name__ for each in wrappers] == ["_UseWrapper"]
 
 
 @only_django

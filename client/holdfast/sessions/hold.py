@@ -116,7 +116,7 @@ class OpenWatch(Protocol):
     def update(self) -> None:
         """Leave the hold to exactly those transactions that have written under it so far, and are still open."""
 
-    def end(self, *, has_worked: bool = True) -> None:
+    def end(self, error: BaseException | None = None, *, has_worked: bool = True) -> None:
         """End the watch, because its user is about to leave the hold."""
 
 
@@ -454,7 +454,7 @@ class ClientHold(Handover):
         """
         users = self.users
         if self.watches and (watch := self.watches.pop(user, None)) is not None:
-            watch.end()
+            watch.end(error)
         is_kept = self.kept is not None and self._pass_to_transactions(self.kept, user)
         if error is not None and self._is_outermost(user):
             self.error_type = type(error)

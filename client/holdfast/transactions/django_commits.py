@@ -17,6 +17,12 @@ and lets the first callback add a last one:
     time 2  those callbacks run
     time 3  the last callback raises `LockLost`, with `is_committed`
 
+An asynchronous block can end while its transaction goes on, because nothing stops the thread of `sync_to_async`:
+
+    time 0  the transaction reads a balance under the lock
+    time 1  the block is cancelled, as when its client hangs up or its lock is lost; nothing was written, so the key is free
+    time 2  the transaction writes the new balance, which is refused
+
 Mistakes to avoid:
 * Keeping a strong reference to the list. Its drop is the only sign of a rollback, so the locks would stay held.
 * Asking every lock for its loss before every statement. An import that locks each of its rows would take quadratic time.
@@ -29,19 +35,25 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from holdfast.errors import LockLost
+from holdfast.errors import LockLost, LossCode
+from holdfast.keys.key_validation import describe_keys
 from holdfast.runtime.logs import log
 from holdfast.sessions.hold import ClientHold
-from holdfast.transactions.statements import is_control_statement, read_text
+from holdfast.transactions.statements import is_control_statement, judge_write, read_text
 from holdfast.transactions.uses import UsesOfTransaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.transactions.statements import LockObserver
+    from holdfast.transactions.uses import WatchedUse
 
 NEWEST_LOCKS_CHECKED: Final = 8
 """How many locks have their deadlines read before each statement. Older ones are checked when a session has declared a loss."""
+INTERRUPTED_REASON: Final = (
+    "its asynchronous block was cancelled or has failed, while the transaction went on in a thread; to let that thread finish, take "
+    "a blocking lock inside its function"
+)
 
 
 class _CallbackList(list[Any]):
@@ -62,6 +74,10 @@ class CommitWatch:
         self._checked_observers = 0
         self._checked_losses = ClientHold.declared_losses
         self._loser: LockObserver | None = None
+        self._awaiting: list[WatchedUse] = []
+        """The asynchronous uses under which the transaction has run statements, but has not written."""
+        self._interrupted: WatchedUse | None = None
+        """One of those that was interrupted before the transaction's write."""
         self._has_refused = False
         self._entry: tuple[set[str], Callable[[], None], bool] = (set(), self._end_commit, False)
         self._follow_list([self._entry, *connection.run_on_commit])
@@ -100,6 +116,17 @@ class CommitWatch:
         if connection.in_atomic_block and self._is_on_own_thread:
             return not self.is_open  # the block may be that of a later transaction
         return bool(connection.autocommit and not connection.in_atomic_block)
+
+    def note_statement(self) -> None:
+        """Record that the transaction runs a statement under the open uses."""
+        self._awaiting += [each for each in self.uses.note_statement() if each.is_async]
+
+    def check_interruptions(self) -> None:
+        """Before a write, count as lost any lock under which the transaction has only read, and whose use was interrupted."""
+        awaiting, self._awaiting = self._awaiting, []
+        for use in awaiting:
+            if use.is_interrupted:
+                self._interrupted = use
 
     # -- the end of the transaction
 
@@ -171,7 +198,15 @@ class CommitWatch:
         connection = self._connection
         if not self.is_open:
             self._remove_wrapper()
-        elif self._find_loss_error() is not None:
+            return execute(sql, *arguments)
+        if self._awaiting:
+            self._awaiting = [it for it in self._awaiting if it.is_open or it.is_interrupted]
+            is_interrupted = any(each.is_interrupted for each in self._awaiting)
+            if is_interrupted and judge_write(
+                read_text(sql, connection.connection), connection.vendor
+            ):
+                self.check_interruptions()
+        if self._find_loss_error() is not None:
             if not is_control_statement(read_text(sql, connection.connection)):
                 self.raise_if_lost()
             if self._has_refused and connection.in_atomic_block:
@@ -197,6 +232,8 @@ class CommitWatch:
             self._connection.set_rollback(True)
 
     def _find_loss_error(self) -> LockLost | None:
+        if self._interrupted is not None:
+            return _build_interruption_error(self._interrupted.hold)
         if self._loser is not None and (error := self._loser.find_loss_error()) is not None:
             return error
         losses, count = ClientHold.declared_losses, len(self._observers)
@@ -209,6 +246,13 @@ class CommitWatch:
                 return error
         self._checked_losses, self._checked_observers = losses, count
         return None
+
+
+def _build_interruption_error(hold: ClientHold) -> LockLost:
+    code, reason = hold.find_loss() or (LossCode.CLOSED, INTERRUPTED_REASON)
+    keys = hold.response.keys
+    message = f"{describe_keys(keys)} was lost before its transaction wrote: {reason}"
+    return LockLost(message, keys=keys, token=hold.token, reason=reason, code=code)
 
 
 def _raise(error: LockLost) -> NoReturn:

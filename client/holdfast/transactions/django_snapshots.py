@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from django.db.backends.signals import connection_created
-
-from holdfast.transactions.django import is_in_transaction, list_connections
+from holdfast.transactions.django import is_in_transaction
 from holdfast.transactions.django_commits import CommitWatch
 from holdfast.transactions.snapshot_watch import SnapshotWatch, fetch_level, may_keep_snapshot
 from holdfast.transactions.statements import read_text
@@ -18,13 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def watch_snapshots() -> None:
-    """Watch the connections of the calling thread. Those that open from now on are watched on every thread."""
-    for connection in list_connections():
-        _watch_connection(connection)
-
-
-def _watch_connection(connection: Any, **_: object) -> None:
+def watch_snapshots(connection: Any) -> None:
+    """Add the execute wrapper to `connection`, if it needs one and has none."""
     if connection.vendor != "mysql":
         return
     level = connection.settings_dict["OPTIONS"].get("isolation_level", "read committed") or None
@@ -32,9 +25,6 @@ def _watch_connection(connection: Any, **_: object) -> None:
     if may_keep_snapshot(level) and not any(isinstance(it, _SnapshotWrapper) for it in wrappers):
         # `execute_wrapper()` removes the last of the list.
         wrappers.insert(0, _SnapshotWrapper(connection, level))
-
-
-connection_created.connect(_watch_connection)
 
 
 class _Transaction:

@@ -16,6 +16,7 @@ A lost lock still covers its block, so that nothing which the block writes can c
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import weakref
 from contextvars import ContextVar
@@ -64,10 +65,11 @@ class WatchedUse:
         self.options: LockOptions = options
         self._has_ended = True
         self.is_block: bool = True
+        self.is_interrupted: bool = False
+        """Whether an error, a cancellation or a loss has ended an asynchronous use. None of them stops a thread that it awaited."""
         self._forks = count_forks()
         self._client: Any = None
         self._checks: list[Callable[[], object]] = []
-        self._cleanups: list[Callable[[WatchedUse], object]] = []
         self._kept: list[_Kept] = []
 
     def open(self, hold: ClientHold, user: object, caller: object, *, is_async: bool) -> None:
@@ -109,10 +111,6 @@ class WatchedUse:
     def call_at_end(self, check: Callable[[], object]) -> None:
         """Call `check` just before the use leaves its hold, on the thread that ends it, and also before a `complete`."""
         self._checks.append(check)
-
-    def call_after_end(self, cleanup: Callable[[WatchedUse], object]) -> None:
-        """Call `cleanup` with the use once it has ended, in whatever way, on the thread that ends it."""
-        self._cleanups.append(cleanup)
 
     def keep_for(
         self, transaction: KeepingTransaction, confirm: Callable[[], bool] | None = None
@@ -157,9 +155,16 @@ class WatchedUse:
         may_ask = is_last_use and kept.thread == threading.get_ident()
         return may_ask and not (kept.share.is_certain or kept.confirm is None or kept.confirm())
 
-    def end(self, *, has_worked: bool = True) -> None:
-        """End the use, because its user is about to leave the hold."""
+    def end(self, error: BaseException | None = None, *, has_worked: bool = True) -> None:
+        """End the use, because its user is about to leave the hold, after `error` if there is one."""
         try:
+            if self.is_async:
+                is_cancelled = (
+                    isinstance(self.caller, asyncio.Task) and self.caller.cancelling() > 0
+                )
+                self.is_interrupted = (
+                    error is not None or is_cancelled or bool(self.hold.find_loss())
+                )
             if has_worked and self.is_open:
                 self.update()
                 if self._kept and len(self.hold.list_running_users()) == 1:
@@ -169,8 +174,6 @@ class WatchedUse:
             # The context still lists this use, and must keep no session, task or client alive through it.
             self._checks, self._kept, self.options = [], [], DEFAULTS
             self._client = self.caller = None
-            while self._cleanups:
-                self._cleanups.pop()(self)
 
 
 def _find_caller() -> object:
@@ -232,9 +235,10 @@ def _list_heads() -> list[_Link]:
 def has_open_uses() -> bool:
     """Return whether the current code runs under a lock. Every statement of the process asks this."""
     if (newest := _newest.get()) is not None:
-        if _skip_ended(newest) is not None:
+        if (first_open := _skip_ended(newest)) is not newest:
+            _newest.set(first_open)  # or each later statement would pass the ended ones again
+        if first_open is not None:
             return True
-        _newest.set(None)
     return bool(_newest_by_task) and bool(_list_heads())
 
 

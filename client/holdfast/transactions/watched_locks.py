@@ -17,13 +17,17 @@ if TYPE_CHECKING:
 
 
 class _Watcher(Protocol):
-    """The module `sqlalchemy/uses.py`, or `django_uses.py`."""
+    """The module `sqlalchemy/uses.py`."""
 
     def watch_use(self, use: WatchedUse) -> None: ...
 
 
-class _DjangoWatcher(_Watcher, Protocol):
+class _DjangoWatcher(Protocol):
+    """The module `django_uses.py`."""
+
     def check_acquire(self) -> None: ...
+
+    def watch_connections(self) -> None: ...
 
 
 class WatchedLock(WatchedUse):
@@ -43,13 +47,15 @@ class WatchedLock(WatchedUse):
         """Start watching for a blocking caller, and reload its objects."""
         self.open(hold, user, caller, is_async=False)
         if "django.db" in sys.modules:
-            _import_django().watch_use(self)
+            _import_django().watch_connections()  # they may be older than the client
         self._reload_objects()
         self._watch_sqlalchemy()
 
     async def begin_asynchronously(self, hold: ClientHold, user: object, caller: object) -> None:
         """Start watching for an asynchronous caller, and reload its objects."""
         self.open(hold, user, caller, is_async=True)
+        if "django.db" in sys.modules:
+            _import_django()  # which watches new connections, if the client is older than Django
         if inspect.isawaitable(reloading := self._reload_objects()):
             await reloading
         self._watch_sqlalchemy()

@@ -16,6 +16,8 @@ PAGE = Path(__file__).parents[3] / "docs" / "internals" / "performance.md"
 PROGRAM = Path(__file__).parents[3] / "bench" / "in_process" / "transaction_cost.py"
 TOLERANCE_POINTS = 3
 """By how many percentage points a figure may differ, because the counts depend on the versions of Python and the driver."""
+DJANGO_CALLS_MAX = 5
+"""The further calls in Django's transaction, which the page states."""
 
 
 @pytest.mark.slow
@@ -29,9 +31,7 @@ TOLERANCE_POINTS = 3
         pytest.param("MariaDB", marks=[pytest.mark.needs("mariadb_server"), pytest.mark.release]),
     ],
 )
-def test_client_adds_the_calls_shown_and_none_to_django(
-    database: str, request: pytest.FixtureRequest
-) -> None:
+def test_client_adds_the_calls_shown(database: str, request: pytest.FixtureRequest) -> None:
     fixture = {"PostgreSQL": "postgres_url", "MariaDB": "mariadb_url"}.get(database)
     url = to_sqlalchemy_url(request.getfixturevalue(fixture)) if fixture else "sqlite://"
     command = [sys.executable, PROGRAM, "--url", url, "--turns", "0", "--without-locks", "--json"]
@@ -40,7 +40,7 @@ def test_client_adds_the_calls_shown_and_none_to_django(
         {kind: rows[setting]["calls"] for kind, rows in figures.items()}
         for setting in ("no client", "a client, no lock")
     )
-    assert after.pop("Django") == before.pop("Django")
+    assert after.pop("Django") - before.pop("Django") <= DJANGO_CALLS_MAX
     percents = [100 * (after[kind] / before[kind] - 1) for kind in before]
     cells = [
         f"{it:.0f} % ({before[kind]} to {after[kind]})"
