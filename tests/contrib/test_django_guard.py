@@ -583,6 +583,16 @@ def test_every_kind_of_test_leaves_the_store_of_the_settings_alone(tmp_path, com
 
 
 @pytest.mark.slow
+def test_call_during_the_collection_of_pytest_is_refused(tmp_path):
+    create_project_with_address(tmp_path)
+    append_to_files(tmp_path, {"functions.py": "report('collection')"})
+    assert run_tests(tmp_path, *PYTEST, "--collect-only", "functions.py") == {
+        "collection": "refused"
+    }
+    assert list(tmp_path.glob("locks.db*")) == []
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "expected"),
     [("late_hosts", {"hosts": "refused"}), ("late_store", {"own": "stored", "after": "refused"})],

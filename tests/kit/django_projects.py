@@ -41,10 +41,11 @@ def append_to_files(project: Path, texts: dict[str, str]) -> None:
 def run_python(project: Path, *arguments: str | Path, settings: str = "settings") -> str:
     """Run Python in the project's folder, require the exit code 0, and return its stdout followed by its stderr."""
     paths = [str(project), str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")]
+    inherited = {name: value for name, value in os.environ.items() if name != "PYTEST_VERSION"}
     ended = subprocess.run(  # noqa: S603 - the tests' own programs
         [sys.executable, *arguments],
         cwd=project,
-        env=os.environ | {"DJANGO_SETTINGS_MODULE": settings, "PYTHONPATH": os.pathsep.join(paths)},
+        env=inherited | {"DJANGO_SETTINGS_MODULE": settings, "PYTHONPATH": os.pathsep.join(paths)},
         capture_output=True,
         text=True,
         timeout=100,

@@ -1,6 +1,6 @@
 """Creates the client of a Celery app, and keeps the tests of a Django project from changing the records of its store.
 
-Invariant: Django is imported only by a program that has imported `django.test` itself.
+Invariant: Django is imported only by a program that has imported it itself.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ def find_client_of_test(configuration: Mapping[str, Any]) -> Client | None:
 
 
 def _may_be_test_run() -> bool:
-    return "django.test" in sys.modules
+    return "django.test" in sys.modules or (
+        "pytest_django.plugin" in sys.modules and "django.conf" in sys.modules
+    )
 
 
 class _LazyGuard(WriteGuard):

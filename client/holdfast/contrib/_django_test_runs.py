@@ -1,7 +1,8 @@
 """Recognizes a run of a Django project's tests, and the settings that those tests have replaced.
 
 `manage.py test` and pytest-django both call `setup_test_environment`, which creates `mail.outbox` and replaces `ALLOWED_HOSTS`
-with a list that has `testserver`. Both signs hold for all threads, and in each worker of a parallel run.
+with a list that has `testserver`. Both signs hold for all threads, and in each worker of a parallel run. pytest-django does that
+only after it has collected the tests, so a running pytest with that plugin counts from the start.
 
 Mistakes to avoid:
 * Taking one sign as evidence. The locmem backend creates the outbox too, and production code imports `django.test`.
@@ -27,7 +28,9 @@ _OVERRIDES: Final[Counter[str]] = Counter()
 
 
 def is_test_run() -> bool:
-    """Return whether a test runner has set up Django's test environment in this process."""
+    """Return whether a test runner has set up Django's test environment in this process, or is about to."""
+    if "pytest_django.plugin" in sys.modules and _is_pytest_running():
+        return bool(settings.configured)
     if "django.test" not in sys.modules:
         return False  # for most programs, this is the whole cost of the guard
     if not (hasattr(sys.modules.get("django.core.mail"), "outbox") and settings.configured):
@@ -35,6 +38,11 @@ def is_test_run() -> bool:
     if _find_settings_module() is None and "testserver" in settings.ALLOWED_HOSTS:
         return True
     return is_replaced("ALLOWED_HOSTS")
+
+
+def _is_pytest_running() -> bool:
+    """Return whether pytest's variable is set. A program that a test starts inherits it, but loads no plugin."""
+    return "PYTEST_VERSION" in os.environ
 
 
 def is_replaced(name: str) -> bool:
