@@ -9,7 +9,7 @@ from holdfast.options import DEFAULTS, AttemptOptions
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import UseWatch
+    from holdfast.sessions.holds import UseWatch
 
 
 def start_watching() -> None:

@@ -22,7 +22,7 @@ from holdfast.runtime.values import hashable_dataclass
 from holdfast.sessions.hold import NO_HOOKS, ClientHold, Hooks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from holdfast.grant import Grant
 
@@ -230,15 +230,31 @@ class SkippableOptions(LockOptions):
 
 @hashable_dataclass
 class BorrowingOptions(LockOptions):
-    """The options of one acquire with `transaction=`."""
+    """The options of one acquire with `transaction=`, or of a plain one in a Django transaction that keeps locks."""
 
     kept_holds: tuple[ClientHold, ...] = ()
-    """The holds of the same transaction. The acquire may borrow their keys, even from another task or thread, and no others."""
+    """With `transaction=`, that transaction's holds. The acquire may borrow their keys, on any task or thread, and no others."""
     is_skippable: bool = False
     """Whether these options stand for `SkippableOptions`."""
+    owners: frozenset[int] = frozenset()
+    """The ids of the caller's database sessions and connections, as in `AttemptOptions`."""
 
     def __post_init__(self) -> None:
         """Skip the checks, which ran when the lock was created."""
+
+
+def add_transaction(
+    options: LockOptions, owners: Iterable[int], kept_holds: Iterable[ClientHold] = ()
+) -> BorrowingOptions:
+    """Return `options` for an acquire in the transaction of `owners`."""
+    values = option_values(options)
+    values += [tuple(kept_holds), type(options) is SkippableOptions, frozenset(owners)]
+    return BorrowingOptions(*values)
+
+
+def list_owners(options: LockOptions) -> frozenset[int]:
+    """Return the ids of the database sessions and connections of a call, as far as its options tell them."""
+    return options.owners if isinstance(options, AttemptOptions | BorrowingOptions) else frozenset()
 
 
 _OPTION_NAMES: Final = tuple(each.name for each in fields(LockOptions))

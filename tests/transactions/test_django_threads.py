@@ -1,19 +1,22 @@
-"""Tests of an asynchronous lock whose block runs a Django transaction in a thread, on a connection that is older than the lock."""
+"""Tests of plain locks whose Django transactions run in `sync_to_async`, or span several contexts, jobs or clients."""
 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
 import pytest
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 
 import holdfast
+from holdfast.locking import transaction_waits
+from holdfast.sessions.hold import ClientHold
 from kit.waiting import until
 
-from .test_transactions import CREATE, DjangoDatabase
+from .test_transactions import CREATE, DjangoDatabase, open_shop, rolled_back
 
 READ = "SELECT * FROM orders"
 WRITE = "INSERT INTO orders VALUES ('o')"
@@ -126,3 +129,94 @@ async def test_transaction_does_not_commit_after_a_loss(view, form, first):
     assert (view.error.code, view.error.is_committed) == (holdfast.LossCode.FORCED, False)
     with pytest.raises(holdfast.LockLost) if form == "in_block" else nullcontext():
         await request
+
+
+# -- a blocking client, and a transaction with several callers
+
+
+@pytest.fixture
+def shop(locks):
+    with open_shop(DjangoDatabase, "sqlite:///:memory:", locks.address) as made:
+        yield made
+
+
+def in_block(shop, key="k", **options):
+    with shop.hf.lock(key, **options) as grant:
+        shop.book("o")
+    return grant.token
+
+
+def by_key(shop, key="k", **options):
+    assert shop.hf.acquire_lock(key, **options)
+    token = shop.hf.grant_of(key).token
+    shop.book("o")
+    assert shop.hf.release_lock(key)
+    return token
+
+
+def in_new_context(function, *arguments, **options):
+    return contextvars.Context().run(function, *arguments, **options)
+
+
+@pytest.mark.parametrize("write", [in_block, by_key])
+@pytest.mark.parametrize("wait", [0, None])
+def test_transaction_takes_its_key_again_in_each_call_of_sync_to_async(shop, write, wait):
+    async def write_twice():
+        return await asyncio.gather(*(sync_to_async(write)(shop, wait=wait) for _ in range(2)))
+
+    with shop.database.begin():
+        tokens = {*async_to_sync(write_twice)(), write(shop, wait=wait)}
+        assert (len(tokens), shop.hf.is_locked("k")) == (1, True)
+    assert not shop.hf.is_locked("k")
+
+
+def test_other_caller_in_the_transaction_cannot_take_a_key_that_is_in_use(shop):
+    with shop.database.begin(), shop.hf.lock("k"):
+        shop.book("o")
+        with pytest.raises(holdfast.NotAcquired):
+            in_new_context(in_block, shop)
+
+
+def test_wait_is_limited_for_every_caller_in_a_transaction_that_keeps_a_key(
+    shop, locks, monkeypatch
+):
+    monkeypatch.setattr(transaction_waits, "KEEPING_WAIT_SECONDS", 0.01)
+    with locks.client() as other, other.lock("other"), rolled_back(shop.database.begin()):
+        in_new_context(in_block, shop)
+        with pytest.raises(holdfast.Deadlock, match="keeps 'k'"):
+            in_new_context(in_block, shop, "other", wait=None)
+        with pytest.raises(holdfast.Deadlock, match="through another client"):
+            other.acquire_lock("k", wait=None)
+
+
+async def test_later_job_of_a_task_reenters_a_lock_under_which_a_transaction_has_committed(locks):
+    database = DjangoDatabase("sqlite:///:memory:")
+
+    def acquire_and_write():
+        grant = hf.lock("k", reentrant=True).acquire()
+        with database.begin():
+            database.execute(CREATE)
+        return grant
+
+    def enter_again():
+        with hf.lock("k", reentrant=True) as grant:
+            return grant.token
+
+    with holdfast.connect_sync(locks.address) as hf, ThreadPoolExecutor(1) as pool:
+        run = sync_to_async(lambda job: job(), thread_sensitive=False, executor=pool)
+        try:
+            assert (await run(acquire_and_write)).token == await run(enter_again)
+        finally:
+            await run(database.close)
+
+
+def test_wait_without_limit_does_not_search_the_callers_other_locks(shop, monkeypatch):
+    asked, is_only_kept = [], ClientHold.is_only_kept.fget
+    with shop.database.begin():
+        for number in range(20):
+            assert shop.hf.acquire_lock(f"rows/{number}")
+        shop.book("o")
+        counted = property(lambda hold: asked.append(hold) or is_only_kept(hold))
+        monkeypatch.setattr(ClientHold, "is_only_kept", counted)
+        assert shop.hf.acquire_lock("k", wait=None)
+        assert len(asked) < 5

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.contrib.celery import OnceTask, client_of
-from holdfast.once import commits
+from holdfast.locking import transaction_waits
 from holdfast.testing import Cluster
 from holdfast.transactions.statements import StatementWatch
 from kit.deploys import deploy
@@ -217,13 +217,12 @@ def test_transactions_that_take_keys_in_opposite_order_do_not_hang(shop):
 
 @only_django
 def test_unlimited_wait_is_bounded_in_a_transaction_that_keeps_a_key(shop, locks, monkeypatch):
-    monkeypatch.setattr(commits, "KEEPING_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(transaction_waits, "KEEPING_WAIT_SECONDS", 0.01)
     collect = shop.define(wait=None)
     with locks.client() as other, other.lock("orders/p/collect"), shop.database.begin():
         collect("o")
-        with pytest.raises(holdfast.NotAcquired) as raised:
+        with pytest.raises(holdfast.Deadlock, match="keeps 'orders/o/collect'"):
             collect("p")
-    assert raised.value.code == "wait_timeout"
 
 
 # -- further keys

@@ -116,7 +116,7 @@ class BlockingDriver:
         """Acquire `keys` for `user`, and return the held lock. Save the result at once: a signal may interrupt any later call."""
         self._thread.guard.check_acquire(keys, options)
         if (watch := self._holds.prepare_use(keys, options)) is not None:
-            watch.check_acquire()
+            options = watch.prepare_acquire()
         started_at = self._now()
         job = find_pool_job() if thread.is_pooled else None
         holder = choose_holder(self._holds, keys, options, thread, job)

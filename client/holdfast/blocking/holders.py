@@ -90,7 +90,7 @@ def _should_share_holder(hold: ClientHold, options: LockOptions, job: object) ->
     """
     if hold.job is job:
         return True
-    if hold.kept is not None:
+    if hold.kept is not None and (hold.kept.blocks or not hold.watches):  # no plain lock is in use
         return hold.is_attempt  # otherwise another job must name the transaction to share its lock
     mark = hold.context_mark
     if mark is not None and PoolJob(hold.job, mark).has_left_its_context():

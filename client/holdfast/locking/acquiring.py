@@ -117,7 +117,7 @@ class Acquirer:
         A blocking caller passes a `takeover`, and must enter the lock itself.
         """
         call = AcquireCall(keys, options, holder, user, stop_body, None, outer_read)
-        if self._holds.has_served_transactions:
+        if self._holds.has_served_transactions or type(options) is BorrowingOptions:
             is_begun = takeover is not None and takeover.request is not None
             acquire = partial(self._start_acquire, takeover=takeover)
             return acquire_beside_transactions(self._holds, call, acquire, may_limit=not is_begun)
@@ -355,8 +355,8 @@ def _is_only_behind_waiters(refusal: NotAcquired) -> bool:
 
 def _expects_refusals(call: AcquireCall) -> bool:
     """Return whether the caller treats a busy lock as a normal result, as `acquire_lock` and `on_held="skip"` do."""
-    if isinstance(call.options, BorrowingOptions):
-        return call.options.is_skippable
+    if isinstance(call.options, BorrowingOptions) and call.options.is_skippable:
+        return True
     return type(call.user) is Claim or type(call.options) is SkippableOptions
 
 

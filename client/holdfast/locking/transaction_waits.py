@@ -21,6 +21,7 @@ import msgspec
 from holdfast import wire
 from holdfast.errors import Deadlock, NotAcquired
 from holdfast.keys.key_validation import describe_keys
+from holdfast.options import list_owners
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -36,6 +37,9 @@ KEEPER_MESSAGE: Final = (
     "{wanted} was not granted {when}, while the caller's open transaction keeps {kept}. Another transaction may wait for that key: "
     "roll back and retry, and take keys in one order, or in one lock. A finite wait may be longer"
 )
+OTHER_CLIENT_MESSAGE: Final = (
+    "The kept key was taken through another client, and only that one can take it again"
+)
 KEPT_MESSAGE: Final = (
     "{kept} is kept by an open transaction of this process, which has written under it. Commit or roll back that transaction. If "
     "it is the caller's own on another thread, pass its session as transaction=; transaction=False ends a lock with its block"
@@ -48,9 +52,9 @@ class EndlessWait(Deadlock):
 
 def must_limit_wait(holds: HoldRegistry, call: AcquireCall) -> bool:
     """Return whether `call` would wait without limit for something that a transaction may never give up. Thread-safe."""
-    if call.options.wait is not None or not holds.has_served_transactions:
+    if call.options.wait is not None:
         return False
-    if holds.find_kept_hold_of(call.holder) is not None:
+    if holds.find_kept_hold_of(call.holder, list_owners(call.options)) is not None:
         return True
     return "PYTEST_CURRENT_TEST" in os.environ and _find_kept_obstacle(holds, call) is not None
 
@@ -87,10 +91,11 @@ async def acquire_beside_transactions(
 
 
 def _explain(holds: HoldRegistry, call: AcquireCall, refusal: NotAcquired) -> str | None:
-    own = holds.find_kept_hold_of(call.holder)
+    own = holds.find_kept_hold_of(call.holder, list_owners(call.options))
     if own is not None and refusal.code != wire.Code.HELD:
         is_timeout = refusal.code == wire.Code.WAIT_TIMEOUT
-        return KEEPER_MESSAGE.format(
+        message = KEEPER_MESSAGE if own in holds else f"{KEEPER_MESSAGE}. {OTHER_CLIENT_MESSAGE}"
+        return message.format(
             wanted=describe_keys(call.keys),
             when=f"within {call.options.wait_seconds:g} s"
             if is_timeout

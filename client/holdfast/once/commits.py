@@ -34,7 +34,6 @@ from holdfast.locking.flows import (
     Release,
     refuse_unstarted_work,
 )
-from holdfast.locking.transaction_waits import KEEPING_WAIT_SECONDS
 from holdfast.runtime.logs import log
 from holdfast.runtime.positions import next_position
 from holdfast.sessions.context_holds import is_in_context
@@ -152,8 +151,6 @@ class KeptAttempt:
         self._owners += finders
         for owner in self._owners:
             _kept[_name_in(self._client, owner, hold.response.keys[0])] = self
-            if not ((first := _kept.get(id(owner))) and first.open):
-                _kept[id(owner)] = self
 
     def is_found_by(self, owner: object) -> bool:
         """Return whether a call that has found this attempt under `owner` belongs to its transaction."""
@@ -323,7 +320,7 @@ def _has_ended(reference: weakref.ref[KeptAttempt]) -> bool:
 
 
 _kept: Final[weakref.WeakValueDictionary[Hashable, KeptAttempt]] = weakref.WeakValueDictionary()
-"""The kept attempts, by `_name_in` for their first key. The id of a transaction's owner alone finds its first attempt."""
+"""The kept attempts, by `_name_in` for their first key."""
 
 
 def _name_in(client: CommitClient, owner: object, key: str) -> Hashable:
@@ -404,12 +401,8 @@ def prepare_acquire(call: CallState) -> Flow:
         yield from own.finish()
     if not owners:
         return
-    wait = call.options.wait
-    if wait is None and any((it := _kept.get(id(each))) and it.open for each in owners):
-        wait = KEEPING_WAIT_SECONDS
     call.options = replace(
         call.options,
-        wait=wait,
         owners=frozenset(map(id, owners)),
         names_session=call.selection is not None,
     )

@@ -86,24 +86,8 @@ class TransactionBlock(Protocol):
         """Make the block's open transactions users of `hold` and of its lenders."""
 
 
-class UseWatch(Protocol):
-    """The watch of the writes under one use of a lock, before it has begun (`transactions/watched_locks.py`)."""
-
-    def check_acquire(self) -> None:
-        """Refuse a blocking caller whose transaction cannot be observed."""
-
-    async def check_asynchronous_acquire(self) -> None:
-        """Refuse an asynchronous caller whose transaction cannot be observed."""
-
-    def begin(self, hold: ClientHold, user: object, caller: object) -> None:
-        """Start watching for a blocking caller."""
-
-    async def begin_asynchronously(self, hold: ClientHold, user: object, caller: object) -> None:
-        """Start watching for an asynchronous caller."""
-
-
 class OpenWatch(Protocol):
-    """A `UseWatch` that has begun."""
+    """A `UseWatch` (`holds.py`) that has begun."""
 
     @property
     def keys(self) -> tuple[str, ...]:
@@ -130,6 +114,8 @@ class KeptState:
     """After the commit, the result of `once` and its retention in milliseconds, which the end of the hold stores."""
     blocks: dict[object, TransactionBlock] = field(default_factory=dict)
     """The users that pass the hold on to their transactions when they leave."""
+    keepers: set[object] = field(default_factory=set)
+    """The callers, and the ids of the transactions' owners, under which the registry lists the hold as only kept."""
     late_commit: str | None = None
     """The message about a transaction that has committed after the hold's loss, which every later `LockLost` repeats."""
 
@@ -147,7 +133,7 @@ class AcquireRecord:
 
 
 class HoldSession(Protocol):
-    """The interface of `Session` for code that works with a held lock. The first eleven members are thread-safe."""
+    """The interface of `Session` for code that works with a held lock. The first twelve members are thread-safe."""
 
     is_open: bool
 
@@ -166,6 +152,10 @@ class HoldSession(Protocol):
     @property
     def note_user(self) -> Callable[[ClientHold, object], None]:
         """The function that indexes a further use of a lock (`HoldRegistry.note_user`)."""
+
+    @property
+    def note_only_kept(self) -> Callable[[ClientHold], None]:
+        """The function that indexes a lock which is left to its transactions (`HoldRegistry.note_only_kept`)."""
 
     def is_healthy(self) -> bool:
         """Return whether the session is open, and its lease has neither expired nor come close to expiring."""
@@ -465,6 +455,8 @@ class ClientHold(Handover):
             claim.end()
         if self.reentries is not None:
             self._forget_user(self.reentries, user, is_kept=is_kept)
+        if self.kept is not None and self.is_only_kept:
+            self.session.note_only_kept(self)
         if self.grant is None:  # the hold has ended under this user
             self.drop_references()
         return not users and count_forks() == self._forks

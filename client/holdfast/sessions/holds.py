@@ -13,7 +13,7 @@ import asyncio
 import itertools
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.options import AttemptOptions, BorrowingOptions
 from holdfast.runtime.logs import log
@@ -24,10 +24,9 @@ from holdfast.sessions.hold import ClientHold, TransactionUse
 from holdfast.sessions.reentries import is_block
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import UseWatch
 
 
 LOGGED_LOCKS_MAX: Final = 3
@@ -40,6 +39,22 @@ REFUSED_KEYS_MAX: Final = 1_000
 _client_ids: Final = itertools.count(1)
 _registries: Final[set[weakref.ref[HoldRegistry]]] = set()
 """The hold registries of all clients. This is a plain set, because a `WeakSet` cannot be copied atomically."""
+
+
+class UseWatch(Protocol):
+    """The watch of the writes under one use of a lock, before it has begun (`transactions/watched_locks.py`)."""
+
+    def prepare_acquire(self) -> LockOptions:
+        """Return the options with which a blocking caller acquires. Refuse one whose transaction cannot be observed."""
+
+    async def check_asynchronous_acquire(self) -> None:
+        """Refuse an asynchronous caller whose transaction cannot be observed."""
+
+    def begin(self, hold: ClientHold, user: object, caller: object) -> None:
+        """Start watching for a blocking caller."""
+
+    async def begin_asynchronously(self, hold: ClientHold, user: object, caller: object) -> None:
+        """Start watching for an asynchronous caller."""
 
 
 class HoldRegistry:
@@ -71,6 +86,8 @@ class HoldRegistry:
         self._shared_acquires: dict[tuple[object, str], dict[int, ClientHold]] = {}
         """The shared holds that a call of `acquire()` has used, by `(holder, key)`."""
         self._by_holder: dict[object, dict[int, ClientHold]] = {}
+        self._only_kept: dict[object, dict[int, ClientHold]] = {}
+        """The holds that have been left to their transactions, by each of `KeptState.keepers`."""
         self.claims: Final = KeyClaims()
         self.refused_keys: Final[deque[int]] = deque(maxlen=REFUSED_KEYS_MAX)
         """The hashes of the keys of the recent `acquire_lock` calls that were refused."""
@@ -127,6 +144,21 @@ class HoldRegistry:
         if not hold.is_active:  # it was lost meanwhile
             self.unregister(hold)
 
+    def note_only_kept(self, hold: ClientHold) -> None:
+        """Record that only transactions use `hold`. Their callers may hold thousands of other locks, so a search would be slow."""
+        keepers = hold.session.prepare_keeping(hold).keepers
+        owners = [it for use in hold.list_transaction_uses() for it in use.owners]
+        for keeper in (hold.holder, hold.caller, *owners):
+            keepers.add(keeper)
+            _add_to_index(self._only_kept, keeper, hold)
+        if hold not in self._holds:  # it has ended meanwhile
+            self._forget_keepers(hold, keepers)
+
+    def _forget_keepers(self, hold: ClientHold, keepers: set[object]) -> None:
+        for keeper in list(keepers):
+            _remove_from_index(self._only_kept, keeper, hold)
+            keepers.discard(keeper)
+
     def give_to_caller(self, hold: ClientHold, caller: object) -> None:
         """Make `hold` a lock of the task `caller`, whose `acquire()` has run in a temporary task, as under `asyncio.wait_for`."""
         hold.caller = caller
@@ -174,7 +206,10 @@ class HoldRegistry:
             for key in hold.response.keys:
                 _remove_from_index(self._by_holder, (hold.caller, key), hold)
         hold.client = hold.job = hold.context_mark = None
-        if not self._holds.pop(hold, False):
+        was_registered = self._holds.pop(hold, False)
+        if hold.kept is not None:
+            self._forget_keepers(hold, hold.kept.keepers)
+        if not was_registered:
             return False
         if (record := hold.record) is not None:
             record.hold = None
@@ -240,9 +275,14 @@ class HoldRegistry:
         holds = [hold for key in keys for hold in list(self.by_key.get(key, {}).values())]
         return [hold for hold in dict.fromkeys(holds) if hold.kept is not None]
 
-    def find_kept_hold_of(self, holder: object) -> ClientHold | None:
-        """Return a lock of `holder` that only a transaction keeps, or None."""
-        return _find_first(self._by_holder.get(holder), lambda it: it.is_only_kept)
+    def find_kept_hold_of(self, holder: object, owners: Collection[int]) -> ClientHold | None:
+        """Return a lock that only a transaction keeps: one of `holder`, or one of any client for a transaction of `owners`."""
+        groups = [self._only_kept.get(holder)]
+        for reference in _registries.copy() if owners else ():
+            if (registry := reference()) is not None:
+                groups += map(registry._only_kept.get, owners)  # noqa: SLF001 - the same class
+        found = [_find_first(group, lambda it: it.is_only_kept) for group in groups]
+        return next(filter(None, found), None)
 
     def find_lenders(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
@@ -345,9 +385,12 @@ def _covers(hold: ClientHold, key: str, options: LockOptions) -> bool:
 
 
 def _may_borrow(hold: ClientHold, key: str, options: LockOptions, holder: object) -> bool:
-    """Return whether a call belongs to the transaction of `hold`. A call that names no transaction is judged by its holder."""
+    """Return whether a call belongs to the transaction of `hold`. A call that shows no transaction is judged by its holder."""
     if isinstance(options, BorrowingOptions):
-        return hold in options.kept_holds
+        if options.has_transaction:
+            return hold in options.kept_holds
+        if any(use.owners & options.owners for use in hold.list_transaction_uses()):
+            return _can_lend(hold, key, options)
     if hold.is_attempt and not hold.is_only_kept:
         return False
     if isinstance(options, AttemptOptions):

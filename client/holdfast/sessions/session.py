@@ -116,6 +116,7 @@ class Session:
         self.warn: Final = requester.warnings.warn
         self.warn_once: Final = registry.warn_once
         self.note_user: Final = registry.note_user
+        self.note_only_kept: Final = registry.note_only_kept
         self.requester: Requester = requester
         self._now = requester.clock.now
         self.request_timeout: float = request_timeout

@@ -51,8 +51,8 @@ if TYPE_CHECKING:
 NEWEST_LOCKS_CHECKED: Final = 8
 """How many locks have their deadlines read before each statement. Older ones are checked when a session has declared a loss."""
 INTERRUPTED_REASON: Final = (
-    "its asynchronous block was cancelled or has failed, while the transaction went on in a thread; to let that thread finish, take "
-    "a blocking lock inside its function"
+    "its asynchronous block was cancelled or has failed, while the transaction went on in a thread; to let that thread finish, "
+    "take a blocking lock inside its function"
 )
 
 

@@ -29,7 +29,7 @@ from holdfast.transactions.django import (
 from holdfast.transactions.django_commits import CommitWatch
 from holdfast.transactions.django_snapshots import watch_snapshots
 from holdfast.transactions.statements import count_changes, is_uncommitted, judge_write, read_text
-from holdfast.transactions.uses import has_open_uses
+from holdfast.transactions.uses import has_open_uses, list_open_uses
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,6 +43,11 @@ def check_acquire() -> None:
         raise Unsuitable(
             f"the lock was not requested, because it could not last until the commit: {obstacle}, {_REMEDY}"
         )
+
+
+def list_keeping_connections() -> list[object]:
+    """Return the connections of the calling thread whose open transactions may keep locks."""
+    return [it for it in list_connections() if not it.autocommit and CommitWatch.find(it)]
 
 
 def watch_connections() -> None:
@@ -87,7 +92,7 @@ class _UseWrapper:
             return
         watch = CommitWatch.find(connection)
         if watch is None:
-            if not is_in_transaction(connection):
+            if not (list_open_uses() and is_in_transaction(connection)):
                 return
             watch = CommitWatch(connection)
         watch.note_statement()

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 from holdfast.errors import Unsuitable
 from holdfast.keys.key_validation import describe_keys
 from holdfast.locking.flows import Release
-from holdfast.options import BorrowingOptions, SkippableOptions, option_values
+from holdfast.options import add_transaction
 from holdfast.runtime.contexts import find_pool_job
 from holdfast.runtime.logs import log
 from holdfast.sessions.context_holds import is_in_context
@@ -141,9 +141,7 @@ class KeepingBlock:
             is_kept = any(use.owners & owners for use in hold.list_transaction_uses())
             if is_kept or self._is_inside_block_of(hold):
                 own.append(hold)
-        values = option_values(self._options)
-        values += [tuple(own), type(self._options) is SkippableOptions]
-        return BorrowingOptions(*values)
+        return add_transaction(self._options, owners, own)
 
     def _is_on_store_file(self, transaction: KeepingTransaction) -> bool:
         return is_store_file(transaction.sqlite_file, self._client._settings)  # noqa: SLF001 - see `KeepingClient`

@@ -7,12 +7,14 @@ import inspect
 import sys
 from typing import TYPE_CHECKING, Protocol
 
+from holdfast.options import add_transaction
 from holdfast.transactions.keeping import refuse_django_transaction
 from holdfast.transactions.uses import WatchedUse
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.options import LockOptions
     from holdfast.sessions.hold import ClientHold
 
 
@@ -27,16 +29,25 @@ class _DjangoWatcher(Protocol):
 
     def check_acquire(self) -> None: ...
 
+    def list_keeping_connections(self) -> list[object]: ...
+
     def watch_connections(self) -> None: ...
 
 
 class WatchedLock(WatchedUse):
     """The use of a lock that the transactions which write under it will keep."""
 
-    def check_acquire(self) -> None:
-        """Raise `Unsuitable` if a blocking caller is in a transaction whose end cannot be observed."""
-        if "django.db" in sys.modules:
-            _import_django().check_acquire()
+    def prepare_acquire(self) -> LockOptions:
+        """Return the options of a blocking acquire, or raise `Unsuitable` in a transaction whose end cannot be observed.
+
+        One transaction of Django can span several callers, as the calls of `sync_to_async`, so its connections identify it.
+        """
+        if "django.db" not in sys.modules:
+            return self.options
+        django = _import_django()
+        django.check_acquire()
+        owners = [] if self.options.has_transaction else django.list_keeping_connections()
+        return add_transaction(self.options, map(id, owners)) if owners else self.options
 
     async def check_asynchronous_acquire(self) -> None:
         """Raise `Unsuitable` if an asynchronous caller is in a transaction of Django, which belongs to another thread."""
