@@ -383,6 +383,54 @@ def test_reading_an_expired_attribute_leaves_a_session_without_a_transaction(hf,
     assert bank.read("SELECT sum(balance) FROM accounts") == [(3,)]
 
 
+@pytest.mark.parametrize("locking", [True, {"read": True}])
+def test_refresh_that_locks_its_row_still_begins_a_transaction(hf, bank, locking):
+    with Session(bank.engine, expire_on_commit=False) as session:
+        with session.begin():
+            first, savings = session.get(Account, 1), session.get(Savings, 2)
+        with hf.lock("k"):
+            assert (savings.rate, session.in_transaction()) == (0, False)
+            session.refresh(first, with_for_update=locking)
+            assert session.in_transaction()
+
+
+def test_session_without_a_transaction_rolls_back_no_writes_on_a_shared_connection(hf):
+    Base.metadata.create_all(engine := create_engine("sqlite://"))
+    with Session(engine, expire_on_commit=False) as idle, Session(engine) as writer:
+        with idle.begin():
+            idle.add(account := Account(id=1))
+        with hf.lock("k"):
+            writer.add(Account(id=2))
+            writer.flush()
+            assert account.name == "old"
+            writer.commit()
+        assert writer.scalars(select(Account.id)).all() == [1, 2]
+    engine.dispose()
+
+
+def test_values_that_a_block_has_not_used_are_back_after_it(hf, bank, session):
+    account, deleted = session.get(Account, 1), session.get(Account, 3)
+    bank.commit(DEPOSIT, REMOVE_ACCOUNT)
+    with hf.lock("outer"), hf.lock("inner"):
+        pass
+    assert (vars(account)["name"], deleted.name) == ("old", "old")
+    assert read_in_block(hf, lambda: account.balance) == 10
+
+
+def test_no_value_comes_back_while_another_grant_needs_it_fresh(hf, bank, session):
+    first, second, third = (session.get(Account, each) for each in (1, 2, 3))
+    bank.commit(DEPOSIT)
+    with hf.lock("outer"):
+        read_in_block(hf, int)
+        assert first.balance == 10
+        assert hf.acquire_lock("later")
+    assert second.balance == 10
+    hf.release_lock("later")
+    with hf.lock("k"):
+        first.name = "new"
+    assert read_in_block(hf, lambda: third.balance) == 10
+
+
 def test_deleted_object_stays_readable_with_its_latest_values(hf, bank, session):
     account = session.get(Account, 1)
     card = account.cards[0]
@@ -562,6 +610,19 @@ async def test_async_session_has_every_loaded_attribute_fresh_without_a_flush(
         savings.settings["b"] = 2
         await async_session.commit()
     assert server_bank.read("SELECT settings FROM accounts WHERE id = 2") == [({"a": 1, "b": 2},)]
+
+
+@pytest.mark.filterwarnings("ignore:This collection has been invalidated")
+async def test_async_collection_in_a_variable_can_still_be_changed(
+    client, server_bank, async_session
+):
+    account = await async_session.get(Account, 1, options=[selectinload(Account.cards)])
+    cards = account.cards
+    server_bank.commit(ADD_CARD)
+    async with client.lock("k"):
+        cards.pop()
+        await async_session.commit()
+    assert server_bank.read("SELECT number FROM cards") == [(2,)]
 
 
 async def test_async_session_forgets_a_deleted_row_but_not_a_hidden_one(

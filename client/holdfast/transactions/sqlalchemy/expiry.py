@@ -59,7 +59,7 @@ def expire_attributes(
     """
     objects = _get_objects(session, state.mapper.base_mapper)
     _watch_mapper(state.mapper)
-    values, held = objects.pop(state, None) or ({}, [])
+    values, held = objects.pop(state, _Expired({}, []))
     values |= copy_values(state, expiring)
     instance, loaded = state.obj(), state.dict
     held += expire_and_list_held(session, state, expiring)
@@ -70,6 +70,24 @@ def expire_attributes(
         session.expire(instance)
         loaded.update(key)
     objects[state] = _Expired(values, held)
+
+
+def undo_expiry(session: Session, state: State, names: Iterable[str]) -> None:
+    """Give an object its earlier values of `names`, except those that it has loaded again or that are outdated."""
+    if (instance := state.obj()) is not None and (expired := _find_expired(session, state)):
+        values = {name: expired.values.pop(name) for name in names if name in expired.values}
+        restore_values(instance, values)
+        note_load(state)
+        if not (expired.values or expired.held):
+            _find_expired(session, state, remove=True)
+
+
+def expire_relationship(session: Session, state: State, name: str) -> None:
+    """Expire one relationship, which the caller is about to load again."""
+    if held := expire_and_list_held(session, state, [name]):
+        _watch_mapper(state.mapper)
+        objects = _get_objects(session, state.mapper.base_mapper)
+        objects.setdefault(state, _Expired({}, [])).held.extend(held)
 
 
 def forget_values(statement: ORMExecuteState) -> None:

@@ -24,7 +24,7 @@ from sqlalchemy import Connection, event
 
 from holdfast.runtime.forks import ProcessLocal
 
-type Listener = Callable[..., None]
+type Listener = Callable[..., object]
 
 _CLASSES_PER_SEARCH: Final = 32
 """A search for objects stops all threads, for longer with each class. Every `sessionmaker` has a class of its own."""

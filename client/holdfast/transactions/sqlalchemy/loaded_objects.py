@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import itertools
 import weakref
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import event
 from sqlalchemy.orm import Mapper, Session, attributes
@@ -43,7 +43,8 @@ class _LargeSession:
     def list_new(self, session: Session) -> list[State]:
         """Return the objects that the session has got since the previous grant."""
         identities = session.identity_map
-        instances = map(identities.get, reversed(identities.keys()))
+        keys: Any = identities.keys()  # those of a dictionary, in the order of their arrival
+        instances = map(identities.get, reversed(keys))
         states = (attributes.instance_state(each) for each in instances if each is not None)
         try:
             return list(itertools.takewhile(lambda each: each not in self.expired, states))

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import select, tuple_
 from sqlalchemy.orm import aliased, attributes, exc, lazyload, undefer
 
+from holdfast.transactions.sqlalchemy.expiry import expire_relationship
 from holdfast.transactions.sqlalchemy.object_states import (
     AttributeNames,
     copy_values,
@@ -196,6 +197,7 @@ class _Batch:
         """Load one relationship with the options of the object's own query, so that new members get what the others have."""
         instance, earlier = state.obj(), copy_values(state, [name])
         try:
+            expire_relationship(self._session, state, name)
             with self._session.no_autoflush:
                 self._session.refresh(instance, [name])
         finally:

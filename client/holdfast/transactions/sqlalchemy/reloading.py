@@ -19,10 +19,11 @@ import contextlib
 import functools
 import math
 import sys
+import threading
 import weakref
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from sqlalchemy import exc
+from sqlalchemy import SingletonThreadPool, StaticPool, exc
 from sqlalchemy.orm import Session, attributes
 
 from holdfast.errors import Unsuitable
@@ -35,6 +36,7 @@ from holdfast.transactions.sqlalchemy.expiry import (
     has_expired_objects,
     note_flush,
     prepare_flush,
+    undo_expiry,
 )
 from holdfast.transactions.sqlalchemy.listeners import ensure_listener, mutex
 from holdfast.transactions.sqlalchemy.loaded_objects import list_candidates, note_expired, note_load
@@ -42,13 +44,14 @@ from holdfast.transactions.sqlalchemy.mysql_streams import is_streaming
 from holdfast.transactions.sqlalchemy.object_states import AttributeNames, select_unchanged
 from holdfast.transactions.sqlalchemy.refreshing import find_overwritten_column, refresh_attributes
 from holdfast.transactions.sqlalchemy.selection import resolve_owner
-from holdfast.transactions.sqlalchemy.statements import find_watch
+from holdfast.transactions.sqlalchemy.statements import find_driver_connection, find_watch
 from holdfast.transactions.sqlalchemy.tracking import (
     list_all_sessions,
     list_open_connections,
     list_own_idle_sessions,
     list_own_sessions,
 )
+from holdfast.transactions.statements import has_open_transaction
 from holdfast.transactions.uses import find_latest_grant
 
 if TYPE_CHECKING:
@@ -58,7 +61,11 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import ORMExecuteState
 
     from holdfast.sessions.hold import ClientHold
+    from holdfast.transactions.sqlalchemy.object_states import State
     from holdfast.transactions.uses import WatchedUse
+
+UNDONE_OBJECTS_MAX: Final = 32
+"""The most objects whose expiry is undone after a block. The next grant expires them again, so a batch must not get all back."""
 
 _reloaded_at: Final[weakref.WeakKeyDictionary[Session, int]] = weakref.WeakKeyDictionary()
 """The position at which each session's latest reload began."""
@@ -67,19 +74,50 @@ _first_grants: Final[weakref.WeakKeyDictionary[Session, int]] = weakref.WeakKeyD
 """The position of the earliest grant, to any caller, at which each session had objects."""
 
 
+class _Expiry(NamedTuple):
+    """What one grant has expired in a blocking session."""
+
+    session: weakref.ref[Session]
+    attributes: list[tuple[State, list[str]]]
+    previous_reload: int
+    reload: int
+
+
 def reload_objects(use: WatchedUse) -> object:
     """Reload the unchanged objects. For an asynchronous client, the result may be an awaitable that does so."""
     given = use.options.transaction
     named = None if isinstance(given, bool | None) else resolve_owner(given, is_async=use.is_async)
-    remainder = reload_sessions(use.hold, [named] if isinstance(named, Session) else [])
+    expiries: list[_Expiry] = []
+    remainder = reload_sessions(use.hold, [named] if isinstance(named, Session) else [], expiries)
+    if expiries and named is None:
+        use.call_after_end(functools.partial(_undo_expiries, expiries, threading.get_ident()))
     # A blocking client cannot await a query, so an `AsyncSession` is left to its first one.
     return remainder() if remainder is not None and use.is_async else None
 
 
+def _undo_expiries(expiries: Sequence[_Expiry], thread: int, use: WatchedUse) -> None:
+    """Give back the values that a block has not used, if its lock ends with it, and no later grant relies on their expiry.
+
+    Otherwise code that reads `vars(obj)`, as FastAPI does for a response, would miss them.
+    """
+    hold = use.hold
+    is_kept = any(not each.has_ended() for each in hold.list_transaction_uses())
+    if is_kept or len(hold.list_running_users()) > 1 or thread != threading.get_ident():
+        return
+    for each in expiries:
+        if (session := each.session()) is not None and _reloaded_at.get(session) == each.reload:
+            _reloaded_at[session] = each.previous_reload
+            for state, names in each.attributes:
+                undo_expiry(session, state, names)
+
+
 def reload_sessions(
-    hold: ClientHold, named: Sequence[Session]
+    hold: ClientHold, named: Sequence[Session], expiries: list[_Expiry] | None = None
 ) -> Callable[[], Awaitable[None]] | None:
-    """Reload the blocking sessions for `hold`. If there are asynchronous ones, return the function that reloads those."""
+    """Reload the blocking sessions for `hold`. If there are asynchronous ones, return the function that reloads those.
+
+    The expiries that can be undone are added to `expiries`.
+    """
     own = [*list_own_sessions(), *list_own_idle_sessions()]
     if hold.is_reentered:
         sessions = [each for each in named if each not in own]
@@ -93,8 +131,8 @@ def reload_sessions(
             continue  # its next query reloads it, and ends the stream in any case
         if each.identity_map and (wrapper := _find_async_session(each)) is not None:
             wrappers.append(wrapper)
-        else:
-            _reload_session(each, hold.granted_at)
+        elif (expiry := _reload_session(each, hold.granted_at)) and expiries is not None:
+            expiries.append(expiry)
     return functools.partial(_reload_async_sessions, wrappers, hold) if wrappers else None
 
 
@@ -115,26 +153,30 @@ def _serves_other_task(session: Session) -> bool:
     return any(each is not None and not each.done() for each in others)
 
 
-def _reload_session(session: Session, granted_at: int) -> None:
-    """Reload a session, unless that was done after `granted_at`. An asynchronous one must be in its greenlet, or empty."""
+def _reload_session(session: Session, granted_at: int) -> _Expiry | None:
+    """Reload a session, unless that was done after `granted_at`. An asynchronous one must be in its greenlet, or empty.
+
+    Return the expiry if it is small enough to be undone.
+    """
     if (previous := _reloaded_at.get(session, 0)) > granted_at:
-        return
+        return None
     if session.identity_map and not _can_query(session):
-        return
-    _reloaded_at[session] = next_position()  # first, because the reload's own queries ask too
+        return None
+    # First, because the reload's own queries ask too.
+    position = _reloaded_at[session] = next_position()
     if not session.identity_map:
-        return
+        return None
     try:
         if _find_async_session(session) is not None:
             _refresh_shared_session(session)
-        elif remaining := _expire_objects(session):
-            with _preserve_idleness(session):
-                refresh_attributes(session, remaining, only_raising=True)
+        elif len(expired := _expire_objects(session)) <= UNDONE_OBJECTS_MAX:
+            return _Expiry(weakref.ref(session), expired, previous, position)
     except BaseException as error:
         _reloaded_at[session] = previous
         is_ending = isinstance(error, exc.InvalidRequestError) and not session.is_active
         if not is_ending:  # otherwise another task has begun to commit, and the next query reloads
             raise
+    return None
 
 
 def _refresh_shared_session(session: Session) -> None:
@@ -168,20 +210,24 @@ def _list_loaded(
     return [each for each in loaded if each not in deleted] if deleted else loaded, names
 
 
-def _expire_objects(session: Session) -> list[object]:
-    """Expire what can load itself on access. Return the objects that have other loaded attributes."""
+def _expire_objects(session: Session) -> list[tuple[State, list[str]]]:
+    """Expire what can load itself on access, and load the other attributes. Return what was expired."""
     ensure_listener(session, "after_flush", note_flush, wider=Session)
     instances, names_by_class = _list_loaded(session, list_candidates(session))
     is_flushed = not (session.identity_map.check_modified() or session.new or session.deleted)
-    remaining = []
+    expired, remaining = [], []
     for each in instances:
         state, names = attributes.instance_state(each), names_by_class[type(each)]
         if expiring := select_unchanged(state, names.expirable):
             expire_attributes(session, state, expiring, names, is_flushed=is_flushed)
+            expired.append((state, expiring))
         if names.raising and not names.raising.isdisjoint(state.dict):
             remaining.append(each)
     note_expired(session, remaining)
-    return remaining
+    if remaining:
+        with _preserve_idleness(session):
+            refresh_attributes(session, remaining, only_raising=True)
+    return expired
 
 
 @contextlib.contextmanager
@@ -195,9 +241,18 @@ def _preserve_idleness(session: Session) -> Iterator[None]:
         yield
     finally:
         has_changes = session.new or session.dirty or session.deleted
-        is_unshared = not (has_changes or _serves_other_task(session))
+        is_unshared = not (has_changes or _serves_other_task(session) or _shares_writes(session))
         if is_unshared and session.get_transaction() is transaction:
             transaction.close()  # unlike a rollback, this expires nothing
+
+
+def _shares_writes(session: Session) -> bool:
+    """Return whether a rollback would undo another session's writes, because the pool gives both one connection."""
+    return any(
+        isinstance(each.engine.pool, StaticPool | SingletonThreadPool)
+        and has_open_transaction(find_driver_connection(each))
+        for each in list_open_connections(session)
+    )
 
 
 def _watch_loaded_sessions(sessions: Sequence[Session], granted_at: int) -> None:
@@ -267,5 +322,7 @@ def _load_attribute(query: ORMExecuteState) -> Result[Any] | None:
     session = query.session
     if session.in_transaction() or not has_expired_objects(session):
         return None
+    if query.is_column_load and " FOR UPDATE" in str(query.statement):
+        return None  # the row lock of a `refresh` needs its transaction
     with _preserve_idleness(session):
         return query.invoke_statement().unique().freeze()()

@@ -330,6 +330,9 @@ def _note_commit(session: Session) -> None:
     """
     if (transaction := session.get_nested_transaction() or session.get_transaction()) is not None:
         committed.add(weakref.ref(transaction, committed.discard))
+    if not session.expire_on_commit and session not in _unexpiring:  # set during the transaction
+        _find_own_transactions()
+        _note_unexpiring(session)
 
 
 def list_binds(session: Session) -> list[Any]:
