@@ -70,6 +70,7 @@ class WatchedUse:
         self._forks = count_forks()
         self._client: Any = None
         self._checks: list[Callable[[], object]] = []
+        self._cleanups: list[Callable[[WatchedUse], object]] = []
         self._kept: list[_Kept] = []
 
     def open(self, hold: ClientHold, user: object, caller: object, *, is_async: bool) -> None:
@@ -111,6 +112,10 @@ class WatchedUse:
     def call_at_end(self, check: Callable[[], object]) -> None:
         """Call `check` just before the use leaves its hold, on the thread that ends it, and also before a `complete`."""
         self._checks.append(check)
+
+    def call_after_end(self, cleanup: Callable[[WatchedUse], object]) -> None:
+        """Call `cleanup` with the use once it has ended, in whatever way, on the thread that ends it."""
+        self._cleanups.append(cleanup)
 
     def keep_for(
         self, transaction: KeepingTransaction, confirm: Callable[[], bool] | None = None
@@ -174,6 +179,8 @@ class WatchedUse:
             # The context still lists this use, and must keep no session, task or client alive through it.
             self._checks, self._kept, self.options = [], [], DEFAULTS
             self._client = self.caller = None
+            while self._cleanups:
+                self._cleanups.pop()(self)
 
 
 def _find_caller() -> object:
