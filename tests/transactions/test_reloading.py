@@ -277,6 +277,23 @@ def test_change_of_a_versioned_object_still_meets_its_conflict(hf, bank, session
         session.commit()
 
 
+def test_version_counter_still_guards_a_value_from_before_the_lock(hf, bank, session):
+    document = session.get(Document, 1)
+    words = document.words
+    bank.commit("UPDATE documents SET words = 5, version = 2")
+    with hf.lock("k"):
+        document.words = words + 1
+        with pytest.raises(orm.exc.StaleDataError):
+            session.commit()
+    session.rollback()
+    assert document.words == 5
+    bank.commit("UPDATE documents SET words = 7, version = 3")
+    with hf.lock("k"):
+        document.words += 1
+        session.commit()
+    assert bank.read("SELECT words, version FROM documents") == [(8, 4)]
+
+
 def test_deleted_row_is_not_found(hf, bank, session):
     account = session.get(Account, 3)
     bank.commit(REMOVE_ACCOUNT)

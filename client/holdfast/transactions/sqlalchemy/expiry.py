@@ -144,11 +144,12 @@ def _forget_names(expired: _Expired, names: Iterable[str]) -> None:
 
 
 def prepare_flush(session: Session) -> None:
-    """Pass on the changes of held collections, and load the objects whose rows are about to go."""
+    """Undo what an expiry would change in a flush, and load the objects whose rows are about to go."""
     if not has_expired_objects(session):
         return
     for instance in session.dirty:
         if expired := _find_expired(session, attributes.instance_state(instance)):
+            _restore_version(instance, expired)
             for each in expired.held:
                 each.pass_changes_on(session, instance)
     for instance in session.deleted:
@@ -157,6 +158,15 @@ def prepare_flush(session: Session) -> None:
             with contextlib.suppress(exc.ObjectDeletedError, Unsuitable):
                 for name in list(expired.values):
                     getattr(instance, name)
+
+
+def _restore_version(instance: object, expired: _Expired) -> None:
+    """Give back the version of an object that was changed without being read again. The flush must check that one."""
+    mapper = attributes.instance_state(instance).mapper
+    if mapper.version_id_col is not None:
+        name = mapper.get_property_by_column(mapper.version_id_col).key
+        if name in expired.values:
+            restore_values(instance, {name: expired.values[name]})
 
 
 def note_flush(session: Session, _: object) -> None:
