@@ -132,7 +132,7 @@ torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTUR
 stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster for about five minutes; a failure shrinks to a short story
 	$(BIN)/python -m holdfast_jepsen stories --examples 600 $(ARGS)
 
-transactions: $(VENV)/.ready-with-servers ## run 26,000 generated database transactions with and without Holdfast, with a new seed
+transactions: $(VENV)/.ready-with-servers ## run twenty times as many generated database transactions as the tests do, with a new seed
 	@seed=$$(date +%s); echo "To repeat this run: make transactions ARGS=--hypothesis-seed=$$seed"; \
 	HOLDFAST_TEST_TRANSACTIONS_SCALE=20 $(PYTEST) tests/transactions/generated --hypothesis-seed=$$seed $(ARGS)
 

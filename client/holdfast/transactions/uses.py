@@ -10,7 +10,7 @@ thread that makes it. So the use itself ends as that of any lock, on any thread,
 
 A change that is not flushed is no statement, so a watcher may also add a check that runs at time 2.
 
-A lost lock still covers its block, so that nothing which the block writes can commit. But the caller of `acquire_lock` or
+A lost lock still covers its block, so that no transaction in which the block writes can commit. But the caller of `acquire_lock` or
 `acquire()` may have passed its lock on, or be letting it run out. So a lost one covers only the transactions that met it in time.
 """
 
@@ -68,7 +68,8 @@ class WatchedUse:
         self.is_interrupted: bool = False
         """Whether an error, a cancellation or a loss has ended an asynchronous use. None of them stops a thread that it awaited."""
         self._forks = count_forks()
-        self._client: Any = None
+        self._find_client: Callable[[], Any] = _find_nothing
+        """A weak reference to the client. A held lock keeps its client alive, but a lost one must not."""
         self._checks: list[Callable[[], object]] = []
         self._cleanups: list[Callable[[WatchedUse], object]] = []
         self._kept: list[_Kept] = []
@@ -77,7 +78,9 @@ class WatchedUse:
         """Begin the use of `user`, which has just entered `hold`, and list it for the code that runs under it."""
         self.hold, self.caller, self.is_async = hold, caller, is_async
         self.granted_at = next_position()
-        self.is_block, self._client = is_block(user), hold.client
+        self.is_block = is_block(user)
+        if (client := hold.client) is not None:
+            self._find_client = weakref.ref(client)
         self._has_ended = False
         hold.watches[user] = self
         _newest.set(_link(self, _newest.get()))
@@ -130,7 +133,9 @@ class WatchedUse:
         self._forget_ended_transactions()
         for hold in self.hold.list_with_lenders():
             if hold.state != "released":
-                share = keep_lock(self._client, hold, transaction, is_certain=confirm is None)
+                share = keep_lock(
+                    self._find_client(), hold, transaction, is_certain=confirm is None
+                )
                 self._kept.append(_Kept(hold, share, confirm, threading.get_ident()))
 
     def _forget_ended_transactions(self) -> None:
@@ -178,9 +183,13 @@ class WatchedUse:
             self._has_ended = True
             # The context still lists this use, and must keep no session, task or client alive through it.
             self._checks, self._kept, self.options = [], [], DEFAULTS
-            self._client = self.caller = None
+            self.caller = None
             while self._cleanups:
                 self._cleanups.pop()(self)
+
+
+def _find_nothing() -> None:
+    return None
 
 
 def _find_caller() -> object:

@@ -82,7 +82,7 @@ ONCE_MUTANTS: Final = (
     _mutant("decline-not-stored", "a final error counts as one without effect",
             (OnceFunction, "classify_error", Edit("return kind,", "return kind and 'no_effect',"))),
     _mutant("done-before-commit", "a result is stored although the caller's transaction may roll back",
-            (TransactionOption, "list_awaited", lambda *_: [])),
+            (TransactionOption, "list_open", lambda *_: [])),
     _mutant("restore-unverified", "a restore starts no verification period",
             (incarnations, "start_period_after_restore", lambda state: None), workload=UNVERIFIED),
     _mutant("verify-leaves-doubt", "a verifying first attempt is not granted as a lookup",
