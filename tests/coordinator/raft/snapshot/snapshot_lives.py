@@ -103,7 +103,9 @@ class Life:
         )
         self.host = ListHost()
         try:
-            self.journal = Journal(self.directory, segment_bytes=segment_bytes, reserve_bytes=128)
+            self.journal = Journal(
+                self.directory, segment_bytes=segment_bytes, reserve_bytes=128, clock=self.clock
+            )
             self.store = SnapshotStore(
                 self.directory.files, cluster=CLUSTER, life=self.directory.boot
             )
