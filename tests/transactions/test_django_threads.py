@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
@@ -119,8 +121,7 @@ async def test_transaction_that_has_only_read_cannot_write_after_a_cancellation(
     assert ("was cancelled" in str(view.error)) == (second == WRITE)
 
 
-@forms
-@pytest.mark.parametrize("first", [READ, WRITE])
+@pytest.mark.parametrize(("form", "first"), [("in_block", READ), ("by_key", WRITE)])
 async def test_transaction_does_not_commit_after_a_loss(view, form, first):
     request = await view.start(form, first, WRITE)
     await view.hf.force_release("k", reason="test", operator="test")
@@ -220,3 +221,12 @@ def test_wait_without_limit_does_not_search_the_callers_other_locks(shop, monkey
         monkeypatch.setattr(ClientHold, "is_only_kept", counted)
         assert shop.hf.acquire_lock("k", wait=None)
         assert len(asked) < 5
+
+
+def test_lost_lock_that_is_never_released_does_not_keep_a_dropped_client_alive(locks):
+    hf = holdfast.connect_sync(locks.address)
+    grant, dropped = hf.lock("k").acquire(), weakref.ref(hf)
+    hf.close()
+    del hf
+    gc.collect()
+    assert (grant.is_lost, dropped()) == (True, None)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 def keep_lock(
-    client: CommitClient,
+    client: CommitClient | None,
     hold: ClientHold,
     transaction: KeepingTransaction,
     *,
@@ -41,7 +41,7 @@ def keep_lock(
     """Make `transaction` a user of `hold`, unless it is one already, and return its share.
 
     Args:
-        client: The client that releases the hold.
+        client: The client that releases the hold. It may be None if the hold is lost, and the program has dropped its client.
         hold: The lock, which may be lost.
         transaction: The open transaction.
         is_certain: False if the transaction only may have written.
@@ -76,7 +76,7 @@ class _KeptLock:
 
     def __init__(
         self,
-        client: CommitClient,
+        client: CommitClient | None,
         hold: ClientHold,
         transaction: KeepingTransaction,
         *,
@@ -131,7 +131,8 @@ class _KeptLock:
             hold.session.leave_in_background(hold, self._use)
             self._finalizer.detach()
             return None
-        if self._can_wait and (hold.remaining() > 0.0 or hold.find_loss_code() is LossCode.CLOSED):
+        may_release = hold.remaining() > 0.0 or hold.find_loss_code() is LossCode.CLOSED
+        if self._client is not None and self._can_wait and may_release:
             return self._client._run_after_commit(self._release(), self._log_failure())  # noqa: SLF001 - see `CommitClient`
         if hold.leave(self._use):
             hold.session.end_overdue_in_background(hold)
