@@ -186,6 +186,7 @@ class WatchedUse:
             self.caller = None
             while self._cleanups:
                 self._cleanups.pop()(self)
+            _unlist_newest(self)
 
 
 def _find_nothing() -> None:
@@ -224,6 +225,12 @@ def _link(use: WatchedUse, newest: _Link | None) -> _Link:
     for each in reversed(kept):
         newest = _Link(each, newest, 0)
     return _Link(use, newest, ENDED_USES_MAX + len(kept))
+
+
+def _unlist_newest(ended: WatchedUse) -> None:
+    """Take `ended` off the context's list if it is the newest, so that an idle thread keeps no closed client's store in memory."""
+    if (newest := _newest.get()) is not None and newest.use is ended:
+        _newest.set(_skip_ended(newest))
 
 
 def _skip_ended(link: _Link | None) -> _Link | None:

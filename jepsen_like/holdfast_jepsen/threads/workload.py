@@ -121,8 +121,7 @@ class Report:
 
 def run_seed(seed: int) -> Report:
     """Simulate threads that share one client, with the schedule and faults that `seed` determines, and return the report."""
-    if seed >= FIRST_TRANSACTION_SEED:
-        _start_watching_sqlalchemy()
+    _start_watching_sqlalchemy()
     was_collecting = gc.isenabled()
     gc.disable()  # a finalizer would run at a line that no seed determines
     logging.disable(logging.ERROR)
@@ -135,8 +134,11 @@ def run_seed(seed: int) -> Report:
 
 
 def _start_watching_sqlalchemy() -> None:
-    """Install the SQLAlchemy listeners before the run. Installing them during a process's first run would change its schedule."""
-    from sqlalchemy.orm import Session  # slow to import, and few seeds need it
+    """Install the SQLAlchemy listeners before the run. Installing them during a process's first run would change its schedule.
+
+    Every seed needs that, because a lock takes further steps in a process that has imported SQLAlchemy.
+    """
+    from sqlalchemy.orm import Session  # slow to import
 
     importlib.import_module("holdfast.blocking.transaction_lock")
     watch_session(Session(), is_async=False)

@@ -110,22 +110,27 @@ class HandleModel:
 
     def _list_lenders(self, use: Use) -> list[Hold]:
         """Return the holds of the caller's transaction whose keys a new use borrows."""
-        lenders = []
-        for hold in self._list_own_holds(use):
-            if hold.is_shared and not use.take.is_reader:
-                continue
-            users = self._list_users(hold)
-            if use.take.in_transaction:
-                lends = any(each.take.in_transaction for each in users)
-            else:
-                lends = not any(each.is_running for each in users)
-            if lends:
-                lenders.append(hold)
-        return lenders
+        return [hold for hold in self._list_own_holds(use) if self._list_lent_keys(use, hold)]
+
+    def _list_lent_keys(self, use: Use, hold: Hold) -> set[str]:
+        """Return the keys that `hold` lends to a new use. One that names no transaction gets none that a running use needs."""
+        if hold.is_shared and not use.take.is_reader:
+            return set()
+        keys, users = hold.keys & set(use.take.keys), self._list_users(hold)
+        if use.take.in_transaction:
+            return keys if any(each.take.in_transaction for each in users) else set()
+        if not any(each.take.in_transaction and hold in each.holds for each in self.uses):
+            return set()
+        for each in users:
+            may_share = use.take.is_reader and each.take.is_reader and not hold.is_shared
+            if each.is_running and not may_share:
+                keys -= set(each.take.keys)
+        return keys
 
     def list_lacking_keys(self, use: Use) -> set[str]:
         """Return the keys of a new use that its caller's transaction does not lend to it."""
-        return set(use.take.keys).difference(*(hold.keys for hold in self._list_lenders(use)))
+        lent = [self._list_lent_keys(use, hold) for hold in self._list_own_holds(use)]
+        return set(use.take.keys).difference(*lent)
 
     def is_beyond_model(self, use: Use) -> bool:
         """Return whether a new use would chain borrowed keys, or mix them with the keys of another hold of its caller.
@@ -254,9 +259,8 @@ class HandleModel:
         if grant.token in known:
             hold = known[grant.token]
         elif lenders and not granted_keys:
-            hold = lenders[
-                0
-            ]  # a borrower gets its transaction's newest token, whose hold may have ended
+            # A borrower gets its transaction's newest token, whose hold may have ended.
+            hold = lenders[0]
         else:
             hold = Hold(grant.token, granted_keys, first_use=use)
         use.origin.note_acquire(use.names, is_granted=True)
