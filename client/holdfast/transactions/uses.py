@@ -22,6 +22,7 @@ import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from holdfast.errors import LossCode
 from holdfast.options import DEFAULTS
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.forks import count_forks
@@ -99,8 +100,10 @@ class WatchedUse:
 
         In a forked child, the use is not open: the parent still holds the lock, and may be waiting for this worker's commit.
         """
-        if self._has_ended or self.hold.state == "released":
+        if self._has_ended or (state := self.hold.state) == "released":
             return False
+        if state == "lost" and not self.is_block and self.hold.find_loss_code() is LossCode.CLOSED:
+            return False  # closing the client stands for the release
         return self._forks == count_forks()
 
     @property
