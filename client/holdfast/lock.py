@@ -13,6 +13,7 @@ import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from holdfast.errors import LockLost
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
 from holdfast.options import Inherited, override_wait
 from holdfast.runtime.background import find_running_task
@@ -389,13 +390,14 @@ class Lock[G: Grant](SharableLock):
                 self._forget_refusal(find_origin(task))
             if watch is not None:
                 await watch.begin_asynchronously(entry.hold, entry, entry.calling_task or task)
+                entry.hold.raise_if_lost()  # a reload of objects may outlast the lock
             return entry.hold.find_grant(entry)  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
         except BaseException as error:  # from a signal handler, or from reloading objects
             self._entries.pop(entry, None)
             loss = entry.hold.find_loss()
             entry.hold.give_back(entry)
             entry.hold.session.clean_up(entry.hold)
-            if loss is not None and entry.undo_cancellation():
+            if loss is not None and (entry.undo_cancellation() or isinstance(error, LockLost)):
                 raise entry.hold.build_loss_error(loss) from error
             raise
 

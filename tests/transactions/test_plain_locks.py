@@ -19,6 +19,7 @@ import holdfast
 from holdfast.contrib.mutex import Mutex
 from holdfast.locking import transaction_waits
 from holdfast.transactions import uses
+from holdfast.transactions.watched_locks import WatchedLock
 from kit.waiting import block_until, until
 
 from .test_transactions import both, only_alchemy, only_django, open_shop, rolled_back
@@ -166,6 +167,33 @@ def test_transaction_that_has_read_under_a_lost_acquire_does_not_commit(shop):
         work()
     shop.hf.release_lock("k")
     assert shop.database.execute("SELECT * FROM orders") == []
+
+
+class TestLossBeforeTheBlock:
+    """The reload of a session's objects comes between the grant and the block, and may take long."""
+
+    @pytest.fixture
+    def lost_tokens(self, monkeypatch):
+        tokens = []
+
+        def lose_the_first_lock(use):
+            if not tokens:
+                tokens.append(use.hold.token)
+                use.hold.lease.deadline = 0.0
+
+        monkeypatch.setattr(WatchedLock, "_reload_objects", lose_the_first_lock)
+        return tokens
+
+    def test_blocking_caller_acquires_again(self, locks, lost_tokens):
+        with locks.client() as hf, hf.lock("k", wait=60) as grant:
+            assert (grant.is_lost, [grant.token] > lost_tokens) == (False, True)
+
+    @pytest.mark.usefixtures("lost_tokens")
+    async def test_asynchronous_block_does_not_begin(self, locks):
+        async with holdfast.connect(locks.address) as hf:
+            with pytest.raises(holdfast.LockLost, match="before its body began"):
+                async with hf.lock("k"):
+                    pytest.fail("the block has begun without its lock")
 
 
 class TestEndlessWaits:

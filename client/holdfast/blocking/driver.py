@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.locking.core import ClientCore
     from holdfast.options import LockOptions
+    from holdfast.sessions.holds import UseWatch
     from holdfast.stores.direct_calls import DirectCalls
     from holdfast.wire import AttemptMark
 
@@ -115,7 +116,8 @@ class BlockingDriver:
     ) -> ClientHold:
         """Acquire `keys` for `user`, and return the held lock. Save the result at once: a signal may interrupt any later call."""
         self._thread.guard.check_acquire(keys, options)
-        if (watch := self._holds.prepare_use(keys, options)) is not None:
+        asked = options
+        if (watch := self._holds.prepare_use(keys, asked)) is not None:
             options = watch.prepare_acquire()
         started_at = self._now()
         job = find_pool_job() if thread.is_pooled else None
@@ -134,13 +136,15 @@ class BlockingDriver:
             else:
                 hold = self._acquire_on_loop(call, Takeover(started_at))
             missed_grants = 0
-            while not self._take_delivery(hold, user, thread, job):
+            while not (
+                self._take_delivery(hold, user, thread, job)
+                and (watch is None or _begin_watch(watch, hold, user, thread))
+            ):
                 self.give_back(hold, user)
+                watch = self._holds.prepare_use(keys, asked)
                 missed_grants += 1
                 check_replacements(missed_grants, self._now(), started_at + options.wait_seconds)
                 hold = self._acquire_on_loop(call, Takeover(started_at))
-            if watch is not None:
-                watch.begin(hold, user, find_calling_task() or thread.thread)
         except BaseException:
             if hold is not None:
                 self.give_back(hold, user)
@@ -330,6 +334,14 @@ class BlockingDriver:
             return UnansweredTry(endpoint, sent_at)
         slot.stream = stream  # the thread may use it again
         return self._requester.decode_first_response(entry, response, keys, sent_at, endpoint)
+
+
+def _begin_watch(
+    watch: UseWatch, hold: ClientHold, user: object, thread: ThreadHolderIdentity
+) -> bool:
+    """Start watching the caller's transactions. Return False if the lock was lost meanwhile, as during a slow reload of objects."""
+    watch.begin(hold, user, find_calling_task() or thread.thread)
+    return hold.find_loss() is None
 
 
 def _needs_reuse_or_own_session(options: LockOptions) -> bool:
