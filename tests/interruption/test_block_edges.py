@@ -242,3 +242,17 @@ async def test_interrupt_inside_the_entry_or_exit_of_an_async_block_frees_the_ke
             await run(client.lock(key))
         async with lock as grant:
             assert not grant.is_lost
+
+
+def test_block_in_a_generator_that_is_collected_in_a_cycle_frees_its_key():
+    def hold(hf, cycle):
+        with hf.lock("k"):
+            yield cycle
+
+    with holdfast.connect_sync("memory://collected-generator") as hf:
+        cycle = []
+        cycle.append(generator := hold(hf, cycle))
+        next(generator)
+        del generator, cycle
+        gc.collect()
+        assert hf.acquire_lock("k", wait=60)

@@ -83,8 +83,11 @@ class GuardedBlock[U]:
         self, call: _ExitCall | None, _type: object, error: BaseException | None, _tb: object
     ) -> bool | None:
         use = None
-        if call is not None:
-            del call.watch  # no handler can run between this and the `try`
+        try:
+            if call is not None:
+                del call.watch  # no handler can run between this and the next `try`
+        except ReferenceError:
+            pass  # the garbage collector is closing a generator, and has cleared the watch already
         try:
             use = self._find_use()
             return self._end_use(use, error)
