@@ -7,11 +7,12 @@ caller cannot know which of its changes took effect.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, cast
 
 from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import describe_keys
+from holdfast.runtime.clock import BootClock
 from holdfast.runtime.forks import count_forks
 from holdfast.sessions.handover import END, Handover
 from holdfast.sessions.reentries import is_block
@@ -96,6 +97,9 @@ class OpenWatch(Protocol):
     @property
     def is_reader(self) -> bool:
         """Whether the use has asked for a reader's lock."""
+
+    def follow_close(self) -> None:
+        """End the watch of an acquire whose client has closed."""
 
     def update(self) -> None:
         """Leave the hold to exactly those transactions that have written under it so far, and are still open."""
@@ -552,6 +556,12 @@ class ClientHold(Handover):
         copy.accept()
         copy.deliver()
         copy.release()
+        return copy
+
+    def build_released_copy_without_session(self) -> ClientHold:
+        """Return what `build_released_copy` does, but with no reference to the client."""
+        copy = self.build_released_copy()
+        copy.session, copy.original, copy._clock = cast("HoldSession", None), None, BootClock()  # noqa: SLF001 - its own class
         return copy
 
     # -- validity

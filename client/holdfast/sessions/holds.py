@@ -15,6 +15,7 @@ import weakref
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from holdfast.errors import LossCode
 from holdfast.options import AttemptOptions, BorrowingOptions
 from holdfast.runtime.logs import log
 from holdfast.sessions.claim_tables import KeyClaims
@@ -189,6 +190,9 @@ class HoldRegistry:
         for user in list(hold.users):
             if (claim := claim_of(user)) is not None:
                 claim.follow_end_of(hold)
+                is_closed = hold.find_loss_code() is LossCode.CLOSED
+                if is_closed and (watch := hold.watches.pop(user, None)) is not None:
+                    watch.follow_close()
         holder = hold.holder
         if self._first_blocks.get(holder) is hold:
             self._first_blocks.pop(holder, None)

@@ -22,7 +22,6 @@ import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from holdfast.errors import LossCode
 from holdfast.options import DEFAULTS
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.forks import count_forks
@@ -100,10 +99,8 @@ class WatchedUse:
 
         In a forked child, the use is not open: the parent still holds the lock, and may be waiting for this worker's commit.
         """
-        if self._has_ended or (state := self.hold.state) == "released":
+        if self._has_ended or self.hold.state == "released":
             return False
-        if state == "lost" and not self.is_block and self.hold.find_loss_code() is LossCode.CLOSED:
-            return False  # closing the client stands for the release
         return self._forks == count_forks()
 
     @property
@@ -190,6 +187,11 @@ class WatchedUse:
             while self._cleanups:
                 self._cleanups.pop()(self)
             _unlist_newest(self)
+
+    def follow_close(self) -> None:
+        """End the use of an acquire whose client has closed. Its caller's context must not keep that client in memory."""
+        self.end(has_worked=False)
+        self.hold = self.hold.build_released_copy_without_session()
 
 
 def _find_nothing() -> None:
