@@ -314,9 +314,8 @@ def test_close_on_a_lost_connection_frees_the_key_and_the_connections(postgres_u
         cluster.advance_sync(1)
         assert describe(hf.read_lock("k")) == "failed"
         if has == "a second database":
-            gc.collect()  # the session's transaction
-            gc.collect()  # its watch
-            assert second() is None
+            # The transaction and its watch need a collection each, and `gc.collect` does nothing while another thread collects.
+            block_until(gc.collect, lambda _: second() is None)
         session.close()
 
 
