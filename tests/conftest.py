@@ -47,8 +47,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def without_lease_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Turn off a SQL store's pause after a data loss, which tests/conformance/test_lost_leases.py tests."""
-    monkeypatch.setattr("holdfast.stores.sql.calls.lost_leases._find_pause_left", lambda *_: 0)
+    """Turn off a SQL store's pause after a data loss, which tests/conformance/faults/test_reclaims.py tests."""
+    monkeypatch.setattr("holdfast.stores.sql.rows.pause_rows.find_running_pause", lambda *_: None)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

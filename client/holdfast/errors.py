@@ -25,7 +25,7 @@ class LossCode(StrEnum):
 
     Attributes:
         NOT_RENEWED: No renewal succeeded in time, because no node was reachable or the process stalled.
-        SESSION_ENDED: The cluster ended the session.
+        SESSION_ENDED: The store has ended the session, or has lost the lock for good.
         MAX_HOLD: The hold exceeded `max_hold`.
         NO_PROGRESS: `grant.progress()` was not called within `progress_within`.
         CLOSED: The client was closed while the lock was held, or an asynchronous block was interrupted while its Django

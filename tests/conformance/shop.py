@@ -12,9 +12,9 @@ import pytest
 
 import holdfast
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.base import StoreAcquireRequest
+from holdfast.stores.pauses import Paused
 from holdfast.stores.sql.calls import acquires, session_calls
-from holdfast.stores.sql.rows.reserved_rows import read_marker
 from holdfast.stores.sql.runner.database import Database
 from kit.providers import OnceProvider
 
@@ -121,20 +121,17 @@ def run_suite(url, empty, *, is_live):
                 empty()
 
 
-def find_pause(url):
-    """Try one acquire, and return when the store's pause began: "the loss", "the detection", or None if there is none."""
+def is_paused(url):
+    """Try one acquire, and return whether a pause has refused it."""
     name = secrets.token_hex(16)
     request = StoreAcquireRequest(name, 1, (name,), 0, -1, None, None)
     with contextlib.closing(Database(parse_store_address(url))) as database:
         database.transact(session_calls.open_session, name, 3_600_000, None)
         try:
             database.transact(acquires.acquire, request, True)
-        except Refusal as refusal:
-            if "holdfast verification end" not in refusal.detail:
-                raise
-            marker = database.transact(read_marker).marker
-            return "the loss" if marker.pause_start_ms < marker.loss_ms else "the detection"
-    return None
+        except Paused:
+            return True
+    return False
 
 
 EITHER_CLIENT = pytest.mark.parametrize("is_live", [True, False], ids=["live", "new"])

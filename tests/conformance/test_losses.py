@@ -27,7 +27,7 @@ from kit.pgbouncer import PgBouncer
 from kit.postgres import Standby
 from kit.waiting import block_until
 
-from .shop import EITHER_CLIENT, find_pause, lose, run_suite
+from .shop import EITHER_CLIENT, is_paused, lose, run_suite
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.sampled("is_live", per_file=True)]
 
@@ -544,17 +544,17 @@ def test_recovery_at_the_same_address_starts_one_period(shop, primary, has_lost_
 
 def test_crash_pauses_nothing_and_doctor_reports_it_but_once_does_not_warn(primary, caplog):
     store = ("--endpoints", url := primary.new_database())
-    assert find_pause(url) is None
+    assert not is_paused(url)
     primary.crash()
     primary.start()
     assert "PostgreSQL has recovered at its start" in run_command("doctor", *store).stdout
     caplog.clear()
     ran = run_command("once", *store, "nightly/1", "--", "true")
     assert (ran.exit_code, ran.stderr, caplog.text) == (0, "", "")
-    assert find_pause(url) is None
+    assert not is_paused(url)
     assert "PostgreSQL has recovered at its start" in run_command("doctor", *store).stdout
     execute(url, "TRUNCATE holdfast_records")
-    assert find_pause(url) is None
+    assert not is_paused(url)
     primary.crash()
     primary.start()
     ran = run_command("once", *store, "nightly/2", "--", "true")
@@ -563,14 +563,14 @@ def test_crash_pauses_nothing_and_doctor_reports_it_but_once_does_not_warn(prima
 
 
 POSTGRES_PAUSES = {
-    "VACUUM FULL": None,
-    "CLUSTER holdfast_records USING holdfast_records_pkey": None,
-    "TRUNCATE holdfast_records": None,
-    "DROP TABLE holdfast_records": None,
-    "TRUNCATE holdfast_records, holdfast_locks": "the detection",
-    "TRUNCATE holdfast_records, holdfast_sessions": "the detection",
+    "VACUUM FULL": False,
+    "CLUSTER holdfast_records USING holdfast_records_pkey": False,
+    "TRUNCATE holdfast_records": False,
+    "DROP TABLE holdfast_records": False,
+    "TRUNCATE holdfast_records, holdfast_locks": True,
+    "TRUNCATE holdfast_records, holdfast_sessions": True,
     "CREATE TABLE kept AS TABLE holdfast_locks; TRUNCATE holdfast_records, holdfast_locks;"
-    " INSERT INTO holdfast_locks TABLE kept": "the detection",
+    " INSERT INTO holdfast_locks TABLE kept": True,
 }
 
 
@@ -578,20 +578,20 @@ POSTGRES_PAUSES = {
 def test_postgres_pauses_grants_only_if_locks_or_sessions_may_be_lost(
     postgres_url, statement, expected
 ):
-    assert find_pause(postgres_url) is None
+    assert not is_paused(postgres_url)
     execute(postgres_url, statement.replace("FULL", f"FULL {', '.join(TABLES)}"))
-    assert find_pause(postgres_url) == expected
+    assert is_paused(postgres_url) == expected
 
 
-def test_pause_counts_from_the_start_of_a_base_backup_only_at_the_former_address(primary):
+def test_promotion_and_base_backup_pause_grants_at_any_address(primary):
     moved, replaced, promoted = (primary.new_database() for _ in range(3))
     with Standby(primary, FAST) as standby:
-        assert [find_pause(each) for each in (moved, replaced, promoted)] == [None] * 3
+        assert [is_paused(each) for each in (moved, replaced, promoted)] == [False] * 3
         standby.catch_up()
         standby.take_over()
-        assert find_pause(on_server(promoted, standby)) == "the detection"
+        assert is_paused(on_server(promoted, standby))
     with BaseBackup(primary, FAST) as copy:
-        assert find_pause(on_server(moved, copy)) == "the detection"
+        assert is_paused(on_server(moved, copy))
     data = primary.directory / "data"
     backup = ("--pgdata", data.with_name("backup"), "--checkpoint=fast", "--no-sync")
     run_as_server(primary, "pg_basebackup", "--dbname", moved.replace("+psycopg", ""), *backup)
@@ -599,7 +599,7 @@ def test_pause_counts_from_the_start_of_a_base_backup_only_at_the_former_address
     shutil.rmtree(data)
     data.with_name("backup").rename(data)
     primary.start()
-    assert find_pause(replaced) == "the loss"
+    assert is_paused(replaced)
 
 
 def run_as_server(server, program, *arguments):
@@ -610,7 +610,7 @@ def run_as_server(server, program, *arguments):
 
 def test_pg_upgrade_starts_a_period_without_a_pause(external_programs):
     with PostgresServer(FAST) as old, PostgresServer(FAST) as new:
-        assert find_pause(old.url()) is None
+        assert not is_paused(old.url())
         stop_cleanly(old)
         stop_cleanly(new)
         folders = (
@@ -624,7 +624,7 @@ def test_pg_upgrade_starts_a_period_without_a_pause(external_programs):
         ports = ("-p", str(old.port), "-P", str(new.port))
         run_as_server(new, "pg_upgrade", *folders, *ports, "--username=holdfast", "--no-sync")
         new.start()
-        assert find_pause(new.url()) is None
+        assert not is_paused(new.url())
         with holdfast.connect_sync(new.url()) as client:
             assert "pg_upgrade" in client.verification_periods()[0].reason
 

@@ -16,7 +16,7 @@ from kit.command import run
 from kit.mysql import EPHEMERAL, SERVERS
 from kit.waiting import block_until
 
-from .shop import EITHER_CLIENT, OPERATOR, Shop, find_pause, lose, run_suite
+from .shop import EITHER_CLIENT, OPERATOR, Shop, is_paused, lose, run_suite
 
 pytestmark = pytest.mark.sampled("is_live", per_file=True)
 
@@ -110,7 +110,7 @@ def test_new_store_looks_first_without_a_warning_or_a_pause_so_dropped_tables_re
 ):
     with Shop(caplog) as shop:
         lose(shop, address, lambda: None, lambda: server.query(DROP_ALL, address), is_live=False)
-        assert find_pause(address) is None
+        assert not is_paused(address)
         shop.pay(client := shop.connect(address), "first", "second")
         shop.provider.handler(client, verify=False)("unverified")
     assert shop.provider.charges == ["first", "second", "unverified"]
@@ -134,26 +134,24 @@ def test_doctor_prints_the_statement_that_drops_the_procedure_which_is_no_loss(
 def test_pause_after_maintenance_and_after_losses(server, store):
     """A MySQL store must pause new grants after its tables are restored or emptied, but not after mere maintenance.
 
-    The pause lets holders notice that their locks are gone. It counts from the loss if the time of the loss is known,
-    and otherwise from its detection. All cases share one test, so that they share the waits for the server's clock.
+    All cases share one test, so that they share the waits for the server's clock.
     """
     optimize = f"OPTIMIZE TABLE {', '.join(NAMES)};"
-    dated = "the loss" if store == "mariadb" else "the detection"  # MySQL cannot date a RENAME
     cases = {
-        "optimized": (optimize, None),
-        "rebuilt": ("ALTER TABLE holdfast_records FORCE", None),
-        "rebuilt_by_copying": ("ALTER TABLE holdfast_records ENGINE=InnoDB, ALGORITHM=COPY", None),
-        "exact_copy_swapped_in": (SWAP_ALL, dated),
-        "restored": ("{dump}", dated),
-        "restored_and_optimized": ("{dump}" + optimize, "the detection"),
-        "truncated": (TRUNCATE_ALL, "the detection"),
-        "restored_without_rows": (DROP_ALL + "{definitions}", "the detection"),
+        "optimized": (optimize, False),
+        "rebuilt": ("ALTER TABLE holdfast_records FORCE", False),
+        "rebuilt_by_copying": ("ALTER TABLE holdfast_records ENGINE=InnoDB, ALGORITHM=COPY", False),
+        "exact_copy_swapped_in": (SWAP_ALL, True),
+        "restored": ("{dump}", True),
+        "restored_and_optimized": ("{dump}" + optimize, True),
+        "truncated": (TRUNCATE_ALL, True),
+        "restored_without_rows": (DROP_ALL + "{definitions}", True),
     }
     with contextlib.ExitStack() as stack:
         urls = {name: server.new_database() for name in cases}
         for url in urls.values():
             stack.callback(server.drop_database, url)
-            assert find_pause(url) is None
+            assert not is_paused(url)
         wait_for_next_second(server)
         server.run_script(urls["exact_copy_swapped_in"], COPY_ALL.encode())
         for name, (script, _) in cases.items():
@@ -165,10 +163,10 @@ def test_pause_after_maintenance_and_after_losses(server, store):
                 urls[name], script.format(dump=dump, definitions=definitions).encode()
             )
         wait_for_next_second(server)
-        found = {name: find_pause(url) for name, url in urls.items()}
+        found = {name: is_paused(url) for name, url in urls.items()}
         assert found == {name: expected for name, (_, expected) in cases.items()}
         server.query(optimize, urls["truncated"])
-        assert find_pause(urls["truncated"]), "maintenance has ended the pause of an earlier loss"
+        assert is_paused(urls["truncated"]), "maintenance has ended the pause of an earlier loss"
 
 
 @pytest.mark.parametrize("dropped", ["holdfast_locks", ", ".join(NAMES[:-1])], ids=["one", "most"])

@@ -27,6 +27,7 @@ from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.requests import RenewBody, Request, SessionAgesBody
 from holdfast.protocol.views import SessionAgesView
 from holdfast.runtime.logs import log
+from holdfast.stores.pauses import HEARTBEAT_OWNER_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -37,8 +38,6 @@ if TYPE_CHECKING:
 
 OWNER_PREFIX: Final = "holdfast reconcile: "
 BACKLOG_PREFIX: Final = "holdfast backlog: "
-COMMON_PREFIX: Final = "holdfast "
-"""The beginning of the owner names of heartbeats and backlog reports."""
 PLACEHOLDER: Final = "{}"
 LEASES_MS: Final = (wire.TTL_MS_MAX, 3_600_000, 60_000)
 """How long a heartbeat is remembered. The shorter leases are for a cluster with a lower `ttl_ms_max`."""
@@ -169,7 +168,7 @@ def compile_templates(heartbeats: Iterable[Heartbeat]) -> re.Pattern[str]:
 
 async def read_store_summary(client: ClusterCalls) -> ReconcilerSummary:
     """Read a SQL store's reconciler heartbeats, and count unsettled keys without a reconciler. The count may be a lower bound."""
-    found = await _send_request(client, SessionAgesBody(COMMON_PREFIX))
+    found = await _send_request(client, SessionAgesBody(HEARTBEAT_OWNER_PREFIX))
     heartbeats = select_heartbeats(decode_response(found, SessionAgesView).ages_ms.items())
     covered, uncovered, is_complete = compile_templates(heartbeats), 0, True
     try:

@@ -34,10 +34,14 @@ class ReceivedProblem(ProblemBody, frozen=True):
 
 
 class ReceivedLease(RenewedView, frozen=True):
-    """The response to opening or renewing a session. Only a renewal lists the tokens of force-released locks in `forced`."""
+    """The response to opening or renewing a session. Only a renewal lists the tokens of force-released locks in `forced`.
+
+    `lost` has those of the locks that a SQL or Redis store has lost, and that could not be put back.
+    """
 
     forced: list[int] = msgspec.field(default_factory=list)
     format_level: int = UNSTATED_FORMAT_LEVEL
+    lost: list[int] = msgspec.field(default_factory=list)
 
 
 class RawItems(msgspec.Struct, frozen=True):

@@ -25,6 +25,8 @@ MARGIN_SECONDS: Final = 0.010
 """The fixed safety margin of a lease, for millisecond rounding and thread scheduling."""
 RENEW_FRACTION: Final = 1 / 3
 """The fraction of the TTL after which a lease is renewed, which leaves time for two leader elections."""
+PACE_TTL_SECONDS_MAX: Final = 10.0
+"""On a store that can lose writes, a longer lease is renewed as often as one of this TTL, and so within `stores/pauses.py`."""
 RISK_FRACTION: Final = 1 / 3
 """The remaining fraction of the TTL at which holders are warned that renewal is failing."""
 
@@ -51,6 +53,8 @@ class Lease:
     deadline: float
     renewals_failed: int = 0
     """The number of failed renewal tries since the last successful one."""
+    pace_max: float = math.inf
+    """The longest TTL by which renewals and their retries are timed."""
 
     @classmethod
     def for_new_session(cls, ttl: float, sent_at: float, remaining: float) -> Lease:
@@ -77,9 +81,14 @@ class Lease:
         """Return the seconds for which the session is certainly alive, or 0.0."""
         return max(0.0, self.deadline - now)
 
+    @property
+    def pace(self) -> float:
+        """The TTL by which renewals and their retries are timed."""
+        return min(self.ttl, self.pace_max)
+
     def renewal_due_at(self) -> float:
         """Return the time at which the next renewal is due."""
-        return self.renewed_at + self.ttl * RENEW_FRACTION
+        return self.renewed_at + self.pace * RENEW_FRACTION
 
     def warning_due_at(self) -> float:
         """Return the time at which to warn the holders unless a renewal succeeds first."""

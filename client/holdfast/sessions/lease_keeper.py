@@ -96,6 +96,9 @@ class SessionProtocol(Protocol):
     def handle_forced_list(self, tokens: Collection[int], asked_at: float) -> None:
         """Handle the store's list of forced tokens, which is no older than `asked_at`."""
 
+    def handle_lost_holds(self, tokens: Collection[int]) -> None:
+        """Handle the tokens of the holds that the store has lost for good."""
+
     def look_for_revivals(self) -> None:
         """Start a search for holds and waits that the store has revived, if one is needed."""
 
@@ -216,7 +219,7 @@ class LeaseKeeper:
                 )
             except HoldfastError as error:  # not expected: the monitor cancels the retries
                 self._requester.warnings.warn(RENEWAL_FAILED_MESSAGE, error)
-                await clock.sleep_until(clock.now() + lease.ttl * RETRY_FRACTION)
+                await clock.sleep_until(clock.now() + lease.pace * RETRY_FRACTION)
                 continue
             response = final.response
             if response.code is None:
@@ -230,7 +233,7 @@ class LeaseKeeper:
                 return
             self._record_renewal_failure(str(error_from_response(response)))
             self._requester.warnings.warn(RENEWAL_FAILED_MESSAGE, error_from_response(response))
-            await fail_over_and_back_off(self._requester, response, lease.ttl)
+            await fail_over_and_back_off(self._requester, response, lease.pace)
 
     async def _run_extra_renewal_loop(self, interval: float) -> None:
         await self._clock.sleep_until(self.lease.renewed_at + interval)
@@ -270,6 +273,7 @@ class LeaseKeeper:
         self._session.format_level = renewed.format_level
         self._session.on_cluster_id(renewed.cluster_id, response.sent_at)
         self._session.handle_forced_list(renewed.forced, response.sent_at)
+        self._session.handle_lost_holds(renewed.lost)
         self._session.look_for_revivals()
 
     def _record_renewal_failure(self, message: str) -> None:

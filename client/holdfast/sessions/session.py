@@ -57,7 +57,7 @@ from holdfast.runtime.logs import log
 from holdfast.sessions import cleanup
 from holdfast.sessions.hold import ClientHold, KeptState
 from holdfast.sessions.holds import log_lost_locks
-from holdfast.sessions.lease import Lease
+from holdfast.sessions.lease import PACE_TTL_SECONDS_MAX, Lease
 from holdfast.sessions.lease_keeper import (
     LeaseKeeper,
     poll_transaction_end,
@@ -85,6 +85,9 @@ LATE_RESPONSE_SECONDS: Final = 0.1
 
 TOO_MANY_FORCED_MESSAGE: Final = (
     "an operator has ended more holds of the session than the store can list"
+)
+LOST_BY_STORE_MESSAGE: Final = (
+    "the store has lost the lock, as in a failover, and another caller may have had its key since"
 )
 LEFT_TO_EXPIRE_MESSAGE: Final = "a hold is left to expire: the client's event loop has closed"
 
@@ -138,6 +141,7 @@ class Session:
         )
         self._revivals: RevivalSearch | None = None
         if getattr(requester.transport, "can_go_back", False):
+            lease.pace_max = PACE_TTL_SECONDS_MAX
             self._revivals = RevivalSearch(requester, session_id, lease.ttl, self._holds, self.ids)
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
@@ -564,6 +568,16 @@ class Session:
         So an unknown token is not acknowledged while a request is open: the next renewal reports it again.
         Nor is a token whose release is on its way: the store would forget the force, which that release must learn of.
         """
+        self._follow_reported_ends(tokens, LossCode.FORCED, ENDED_BY_OPERATOR, is_pushed=is_pushed)
+
+    def handle_lost_holds(self, tokens: Collection[int]) -> None:
+        """Treat the locks that the store could not put back like forced ones, but with their own cause."""
+        if tokens:
+            self._follow_reported_ends(tokens, LossCode.SESSION_ENDED, LOST_BY_STORE_MESSAGE)
+
+    def _follow_reported_ends(
+        self, tokens: Iterable[int], code: LossCode, reason: str, *, is_pushed: bool = False
+    ) -> None:
         # In this order, because a blocking caller accepts its grant before it finishes the request id.
         may_be_in_transit = is_pushed or bool(self.ids.unfinished)
         by_token = {each.token: each for each in self.active_holds()}
@@ -572,11 +586,11 @@ class Session:
             if token in being_released:
                 continue
             if (hold := by_token.get(token)) is not None:
-                self._lose(hold, LossCode.FORCED, ENDED_BY_OPERATOR)
+                self._lose(hold, code, reason)
             if (hold is not None or not may_be_in_transit) and not self.ended.done():
-                self._background.spawn(self._acknowledge_forced_release(token), "acknowledge")
+                self._background.spawn(self._acknowledge_loss(token), "acknowledge")
 
-    async def _acknowledge_forced_release(self, token: int) -> None:
+    async def _acknowledge_loss(self, token: int) -> None:
         # The expected response is `not_held`. The end of the session cancels the retries.
         request = bodies.ReleaseBody(token, self.id)
         final = await self.requester.send_and_retry(request, give_up_at=math.inf)

@@ -1,7 +1,8 @@
 """The fast path of a blocking client on a store: the calling thread makes the first try of a request without the event loop.
 
 `blocking/driver.py` uses it in place of a cluster connection. It validates a request and runs it as the store's transport would.
-Waiting, retries and errors other than refusals are left to the event loop, which repeats the request under the same id.
+Waiting, retries, errors other than refusals, and putting back what the store has lost are left to the event loop, which repeats
+the request under the same id.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from holdfast.protocol.problems import Problem
 from holdfast.results.granted import GrantResponse, build_grant_response
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
+from holdfast.stores.reclaiming import reports_absence
 from holdfast.stores.transport import LIMITS, problem_response, raise_session_required
 from holdfast.table.operations import Acquire, Operation
 from holdfast.table.outcomes import Granted
@@ -78,7 +80,9 @@ class DirectCalls:
             self._granted.record_request(operation)
         outcome = self._run(operation, seconds)
         if isinstance(outcome, BaseException):
-            if isinstance(outcome, NotSent | Unsuitable):
+            if isinstance(outcome, NotSent | Unsuitable) or self._may_need_reclaim(outcome):
+                if self._granted is not None:
+                    self._granted.record_no_effect(operation)
                 return None
             if isinstance(outcome, Refusal | Problem):
                 return problem_response(outcome, sent_at, endpoint)
@@ -86,9 +90,12 @@ class DirectCalls:
             self._paused_until = self._now() + PAUSE_SECONDS
             return UnansweredTry(endpoint, sent_at)
         if self._granted is not None:
-            self._granted.record_success(operation, outcome)
+            self._granted.record_success(operation, outcome, sent_at)
         if type(outcome) is Granted:
             return build_grant_response(sent_at, outcome, outcome.keys, outcome.mode, outcome.limit)
         if type(operation) is Acquire:  # it waits in a queue
             return UnansweredTry(endpoint, sent_at)
         return ACKNOWLEDGED
+
+    def _may_need_reclaim(self, error: BaseException) -> bool:
+        return self._granted is not None and isinstance(error, Refusal) and reports_absence(error)

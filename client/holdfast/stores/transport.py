@@ -6,11 +6,12 @@ a SQL store also has attempts and done records. Any other request raises `Unsuit
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import msgspec
-from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.connection.transport import NoResponse, Response
@@ -18,6 +19,7 @@ from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
 from holdfast.protocol.claims import Claims, DropWaitBody, ListClaimsBody
+from holdfast.protocol.decoding import ReceivedLease
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, SessionAgesBody, StatusBody
@@ -26,6 +28,8 @@ from holdfast.results.granted import GrantBody
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds
+from holdfast.stores.pauses import Paused, RunningPause
+from holdfast.stores.reclaiming import Reclaim, Reclaimer, StoreRenewal
 from holdfast.stores.waiting import WaiterWakeups
 from holdfast.table import outcomes
 from holdfast.table.formats.levels import HIGHEST_LEVEL
@@ -91,9 +95,10 @@ class Store(ABC):
 
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         self.name: Final = address.capabilities.store
-        self.granted: Final = GrantedHolds()
-        """The holds that renewals verify. The store's callers keep the list up to date."""
+        self.granted: Final = GrantedHolds(clock.now)
+        """The holds that renewals verify and put back. The store's callers keep the list up to date."""
         self._shown = address.shown
+        self.reclaimer: Final = Reclaimer(self, address.shown)
         self._clock = clock
         self._draw = draw
         self._wakes = WaiterWakeups()
@@ -106,8 +111,16 @@ class Store(ABC):
         """
 
     @abstractmethod
-    async def renew_session(self, session: str) -> outcomes.Renewed:
-        """Restart the lease of a session. Return the milliseconds left, and the forced tokens that it has not released."""
+    async def renew_session(self, session: str) -> StoreRenewal:
+        """Restart the lease of a session, and look for each of its holds in `granted`."""
+
+    @abstractmethod
+    async def reclaim(self, request: Reclaim) -> set[int]:
+        """Put back a session and holds by the rules of `reclaiming.py`. Return the tokens of the holds that are lost.
+
+        Raises:
+            Refusal: The session has ended, and cannot be put back.
+        """
 
     @abstractmethod
     async def close_session(self, session: str) -> list[int]:
@@ -146,8 +159,8 @@ class Store(ABC):
         """Return up to `limit` keys that are held or waited for, sorted by key."""
 
     @abstractmethod
-    async def read_clock_ms(self) -> int:
-        """Return the store's clock in milliseconds. This also serves as a health check."""
+    async def read_status(self) -> tuple[int, RunningPause | None]:
+        """Return the store's clock in milliseconds, and the pause if one is running. This also serves as a health check."""
 
     @abstractmethod
     async def aclose(self) -> None:
@@ -167,7 +180,7 @@ class StoreTransport:
     """A transport that executes requests on a SQL or Redis store."""
 
     can_go_back: Final = True
-    """Whether the store can lose its latest changes while its sessions live on (`sessions/revivals.py`)."""
+    """Whether the store can lose its latest changes while its sessions live on (`reclaiming.py`, `sessions/revivals.py`)."""
     finds_missing_holds: Final = True
     """Whether each renewal looks for the session's holds, and so notices any number of forced ones."""
 
@@ -176,6 +189,7 @@ class StoreTransport:
         self.direct_calls = getattr(store, "direct_calls", None)
         self._clock = clock
         self._is_closed = False
+        self._logged_pause: int | None = None
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Execute one request on the store; raise `Unsuitable` if the store does not support it."""
@@ -184,8 +198,10 @@ class StoreTransport:
         sent_at = self._clock.now()
         try:
             async with self._clock.timeout(seconds):
-                body = await self._dispatch_request(check_field_types(request))
+                body = await self._dispatch_request(check_field_types(request), sent_at)
         except (Refusal, Problem) as problem:
+            if isinstance(problem, Paused):
+                self._log_pause_once(problem.pause, endpoint)
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
             raise NoResponse(f"{endpoint} did not respond within {seconds:.3g} s") from error
@@ -197,12 +213,26 @@ class StoreTransport:
             self._is_closed = True
             await self._store.aclose()
 
-    async def _dispatch_request(self, request: Request) -> ResponseBody:
+    def _log_pause_once(self, pause: RunningPause, endpoint: str) -> None:
+        if pause.token != self._logged_pause:
+            self._logged_pause = pause.token
+            level = logging.WARNING if pause.token else logging.INFO
+            log.log(level, "%s %s", endpoint, pause.describe())
+
+    async def _dispatch_request(self, request: Request, sent_at: float) -> ResponseBody:
         if (call := CALLS_BY_TYPE.get(type(request))) is not None:
             operation = call.operation(request, raise_session_required, LIMITS)
+            if type(operation) is RenewSession:
+                return await self._renew_session(operation, sent_at)
             self._store.granted.record_request(operation)
-            outcome = await self._run_operation(operation)
-            self._store.granted.record_success(operation, outcome)
+            try:
+                outcome = await self._run_operation(operation)
+            except Refusal as refusal:
+                repeat = partial(self._run_operation, operation)
+                outcome = await self._store.reclaimer.repeat_after_reclaim(
+                    operation, refusal, repeat
+                )
+            self._store.granted.record_success(operation, outcome, sent_at)
             return build_outcome_body(call, outcome, is_attempt=is_attempt(operation))
         match request:
             case bodies.ReadLocksBody():
@@ -213,8 +243,23 @@ class StoreTransport:
                 await self._store.drop_wait(session, number)
                 return {}
             case StatusBody():
-                return single_node_status(self._store.name, await self._store.read_clock_ms())
+                time_ms, pause = await self._store.read_status()
+                status = single_node_status(self._store.name, time_ms)
+                return status if pause is None else {**status, "pause": pause}
         return cast("ResponseBody", await self._run_record_call(request))
+
+    async def _renew_session(self, operation: RenewSession, sent_at: float) -> ReceivedLease:
+        store, session = self._store, operation.session
+        renew = partial(store.renew_session, session)
+        try:
+            renewal = await renew()
+        except Refusal as refusal:
+            renewal = await store.reclaimer.repeat_after_reclaim(operation, refusal, renew)
+        lost = await store.reclaimer.put_back_missing(session, renewal)
+        store.granted.record_renewal(session, sent_at + renewal.remaining_ms / wire.MS_PER_SECOND)
+        return ReceivedLease(
+            renewal.remaining_ms, list(renewal.forced), format_level=HIGHEST_LEVEL, lost=lost
+        )
 
     async def _run_operation(self, operation: Operation) -> outcomes.TableOutcome:
         store = self._store
@@ -224,8 +269,6 @@ class StoreTransport:
                 return outcomes.SessionOpened(
                     session, ttl_ms, left_ms, created=True, format_level=HIGHEST_LEVEL
                 )
-            case RenewSession(session):
-                return replace(await store.renew_session(session), format_level=HIGHEST_LEVEL)
             case CloseSession(session):
                 return outcomes.Closed(tuple(await store.close_session(session)))
             case Acquire():

@@ -3,7 +3,7 @@
 Invariants:
 * Every call is one short transaction on a thread of a small pool, or on a blocking caller's own thread (`first_tries.py`).
 * A waiter has neither a connection nor a transaction.
-* If a hold is missing while its session lives, and was not forced, the next renewal ends the session (`granted_holds.py`).
+* Each renewal looks for all holds of its session, so that those which the database has lost are put back (`recovery.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have threads of their own, so that neither an acquire nor a renewal that hangs delays them. The row cleanup
   (`sweeping.py`) has its own thread too, unless the connections are limited (`runner/budget.py`).
@@ -24,9 +24,9 @@ from holdfast.protocol.record_calls import parse_records_request
 from holdfast.protocol.requests import Request, SessionAgesBody
 from holdfast.runtime.logs import log
 from holdfast.runtime.threads import DaemonThreadPool
-from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.direct_calls import DirectCalls
+from holdfast.stores.reclaiming import Reclaim, StoreRenewal
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import (
     acquires,
@@ -42,7 +42,8 @@ from holdfast.stores.sql.calls import (
     session_calls,
 )
 from holdfast.stores.sql.first_tries import FirstTries
-from holdfast.stores.sql.rows import forces, key_rows, periods
+from holdfast.stores.sql.recovery import Recovery
+from holdfast.stores.sql.rows import forces, periods
 from holdfast.stores.sql.runner.database import Database, DiskFull
 from holdfast.stores.sql.runner.renewal_threads import create_renewal_threads
 from holdfast.stores.transport import Store, convert_acquire
@@ -74,6 +75,7 @@ if TYPE_CHECKING:
     from holdfast.protocol.claims import Claims, ListClaimsBody
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.pauses import RunningPause
     from holdfast.stores.store_address import StoreAddress
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Granted
@@ -91,7 +93,7 @@ class SqlStore(Store):
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         """Create the store without connecting to the database."""
         super().__init__(address, clock, draw)
-        self._database = Database(address)
+        self._database = Database(address, self.granted.find_longest_lease_ms)
         self._engine = self._database.engine
         self._transact = self._database.transact
         budget = self._database.budget
@@ -108,6 +110,7 @@ class SqlStore(Store):
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
         self._first_tries = FirstTries(self._database, self._work)
+        self._recovery = Recovery(self._database, self._renewals, self.granted, clock)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
         self._wakeup_receiver = self._database.dialect.create_wakeup_receiver(self._wakes.wake)
         listen = self._database.dialect.prepare_listener(address, self._engine)
@@ -123,37 +126,29 @@ class SqlStore(Store):
         self._sweeper.start_if_due()
         return left_ms
 
-    async def renew_session(self, session: str) -> outcomes.Renewed:
-        """Renew a lease, or expire the session if the database has lost one of its holds."""
+    async def renew_session(self, session: str) -> StoreRenewal:
         try:
             renewed = await self._renewals.submit(partial(self._renew_on_thread, session))
-        except Refusal:
-            self.granted.forget_session(session)
-            raise
         except asyncio.CancelledError:  # it has timed out, so the next try needs a new connection
             self._database.deadline_enforcer.close_idle_connections()
             raise
         self._sweeper.start_if_due()
         return renewed
 
-    def _renew_on_thread(self, session: str) -> outcomes.Renewed:
-        def work(connection: Connection) -> tuple[session_calls.Renewal | None, set[int]]:
+    def _renew_on_thread(self, session: str) -> StoreRenewal:
+        def work(connection: Connection) -> tuple[session_calls.Renewal, set[int], set[int]]:
             self._database.dialect.require_writable(connection)
             granted = self.granted.keys_by_token(session)
             missing = session_calls.find_lost_holds(connection, session, granted)
-            missing = self.granted.filter_unreleased_tokens(session, missing)
             forced = forces.find_forced_tokens(connection, session, missing)
-            if missing == forced:
-                return session_calls.renew_session(connection, session), forced
-            key_rows.require_live_session(session_calls.read_session(connection, session))
-            session_calls.expire_session(connection, session)
-            return None, forced
+            missing.update(self._recovery.list_stale_attempts(connection, session))
+            return session_calls.renew_session(connection, session), forced, missing - forced
 
-        renewal, forced = self._transact(work)
-        if renewal is None:
-            log.warning("%s has lost a lock that it had granted", self._shown)
-            raise base.session_gone_refusal("expired")
-        return outcomes.Renewed(renewal.confirm(), tuple(sorted(forced)))
+        renewal, forced, missing = self._transact(work)
+        return StoreRenewal(renewal.confirm(), sorted(forced), sorted(missing))
+
+    async def reclaim(self, request: Reclaim) -> set[int]:
+        return await self._recovery.reclaim(request)
 
     async def close_session(self, session: str) -> list[int]:
         return await self._work.submit(
@@ -204,26 +199,30 @@ class SqlStore(Store):
 
     async def release(self, operation: Release) -> None:
         if type(operation) is Release:
-            await self._write_txn(
-                self._first_tries.release_hold, operation.session, operation.token
+            release = self._recovery.require_current_attempt(
+                operation, self._first_tries.release_hold
             )
+            await self._write_txn(release, operation.session, operation.token)
             return
         outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
         error = operation.error if isinstance(operation, ReleaseWithError) else None
         ending = operation.session, operation.token, outcome, error and to_error_label(error)
-        await self._write_txn(endings.release_hold, *ending)
+        await self._write_txn(
+            self._recovery.require_current_attempt(operation, endings.release_hold), *ending
+        )
 
     async def run_record_call(self, call: Operation | Request) -> object:
         match call:
             case MarkAttempt(token=token):
-                await self._write_txn(endings.mark_attempt, call)
+                await self._write_txn(
+                    self._recovery.require_current_attempt(call, endings.mark_attempt), call
+                )
                 return outcomes.Marked(token)
             case Complete(session, token):
                 keys = call.keys if isinstance(call, CompleteKeys) else None
                 ending = session, token, self.granted.build_result(call), keys
-                return outcomes.Completed(
-                    token, await self._write_txn(endings.complete_hold, *ending)
-                )
+                complete = self._recovery.require_current_attempt(call, endings.complete_hold)
+                return outcomes.Completed(token, await self._write_txn(complete, *ending))
             case Resolve():
                 return outcomes.Resolved(await self._resolve_closed_key(call, None))
             case ResolveIfUnchanged(request):
@@ -319,8 +318,8 @@ class SqlStore(Store):
 
         return await self._read_txn(self._check_first([prefix], read_page))
 
-    async def read_clock_ms(self) -> int:
-        return await self._read_txn(reads.read_clock_ms)
+    async def read_status(self) -> tuple[int, RunningPause | None]:
+        return await self._read_txn(loss_checks.read_status)
 
     async def aclose(self) -> None:
         """Stop the listener and the worker threads, and close all connections."""
@@ -345,18 +344,31 @@ class SqlStore(Store):
             match operation:
                 case Acquire() if request := convert_acquire(operation):
                     return self._acquire_directly(request, seconds)
-                case Release(session, token):
+                case Release(session, token) if not self._is_attempt(session, token):
                     return self._first_tries.release_blocking(seconds, session, token)
+                case Release(session, token):
+                    release = self._recovery.require_current_attempt(
+                        operation, endings.release_hold
+                    )
+                    return self._first_tries.transact_blocking(
+                        seconds, release, session, token, None, None
+                    )
                 case Complete(session, token):
+                    complete = self._recovery.require_current_attempt(
+                        operation, endings.complete_hold
+                    )
                     done = self.granted.build_result(operation)
                     return self._first_tries.transact_blocking(
-                        seconds, endings.complete_hold, session, token, done, None
+                        seconds, complete, session, token, done, None
                     )
                 case MarkAttempt():
-                    return self._first_tries.transact_blocking(
-                        seconds, endings.mark_attempt, operation
-                    )
+                    mark = self._recovery.require_current_attempt(operation, endings.mark_attempt)
+                    return self._first_tries.transact_blocking(seconds, mark, operation)
         return NotSent("the event loop must run this call")
+
+    def _is_attempt(self, session: str, token: int) -> bool:
+        hold = self.granted.find_hold(session, token)
+        return hold is not None and hold.acquire.terms.attempt is not None
 
     def _acquire_directly(self, request: StoreAcquireRequest, seconds: float) -> object:
         received = self._wakes.received

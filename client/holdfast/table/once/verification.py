@@ -15,7 +15,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, Literal
 
 from msgspec.structs import replace
 
@@ -81,13 +81,18 @@ def set_first_stage(hold: Hold, periods: Periods, now_ms: int, *, has_waited: bo
     if periods and is_told and (period := find_period(periods, attempt.key, now_ms)):
         hold.verification = period.number
     hold.is_unconfirmed = attempt.confirms and has_waited
+    hold.stage = choose_first_stage(hold, attempt)
+
+
+def choose_first_stage(hold: Hold, attempt: Attempt) -> Literal["lookup"] | None:
+    """Return the stage in which an attempt begins, given its inherited doubt, its verification period and its wait."""
     is_lookup = (
         attempt.lookup
         or hold.is_unconfirmed
         or (attempt.verify and hold.verification is not None)
         or (attempt.payment and hold.doubt is not None)
     )
-    hold.stage = "lookup" if is_lookup else None
+    return "lookup" if is_lookup else None
 
 
 def add_refusal(period: VerificationPeriod, *, refuses: bool) -> VerificationPeriod:

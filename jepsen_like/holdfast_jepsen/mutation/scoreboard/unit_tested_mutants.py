@@ -14,10 +14,11 @@ from typing import Any
 
 from holdfast.errors import NotAcquired
 from holdfast.lock import Lock
-from holdfast.stores.sql.calls import loss_checks, lost_leases
+from holdfast.stores.sql.calls import loss_checks
 from holdfast.stores.sql.losses.markers import Loss
 from holdfast.stores.sql.mysql import signs as mysql_signs
 from holdfast.stores.sql.mysql.dialect import MysqlDialect
+from holdfast.stores.sql.rows import pause_rows
 from holdfast_coordinator.node.forwarding import OperationForwarder
 from holdfast_coordinator.raft.core import message_filter, messages
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
@@ -225,11 +226,11 @@ UNIT_TESTED_MUTANTS = (
            (loss_checks, "_find_loss", lambda *_, **__: None), weakens="once",
            test="tests/jepsen/workload/test_lost_records.py::test_dropped_tables_charge_nothing_twice_with_verify"),
     Mutant("no-pause-after-loss", "a SQL store grants a lost lock while its holder still works",
-           (lost_leases, "_find_pause_left", lambda *_: 0), weakens="once",
-           test="tests/conformance/test_lost_leases.py"
-           "::test_lock_that_the_store_has_lost_is_granted_only_after_its_holder_has_lost_it[sqlite]"),
+           (pause_rows, "find_running_pause", lambda *_: None), weakens="once",
+           test="tests/conformance/faults/test_reclaims.py"
+           "::test_caller_in_the_pause_gets_an_error_with_the_cause_and_never_false[sqlite]"),
     Mutant("copy-taken-for-rebuild", "a MySQL store grants at once after older copies replaced its tables",
-           (mysql_signs, "_describe_changed_table", lambda *_: Loss("restore", "rebuilt", True, 0)), weakens="once",
+           (mysql_signs, "_describe_changed_table", lambda *_: Loss("restore", "rebuilt", True, False)), weakens="once",
            test="tests/conformance/test_mysql_losses.py::test_pause_after_maintenance_and_after_losses[mariadb]"),
     Mutant("restore-unnoticed", "a MySQL store takes a restored dump for its current data",
            (MysqlDialect, "list_losses", lambda *_: ()), weakens="once",

@@ -19,6 +19,8 @@ take the lock; or it is first, and the renewal finds its session ended.
 Readers and permits hold a key as a group (`rows/groups.py`). They wait in the same queue as writers, and each wakes the next.
 A new one does not queue behind waiters whose turn has come, and who only have to poll for it: that queue might never drain.
 
+During the pause after a loss (`stores/pauses.py`), a request is neither granted nor told of a holder, which may be an earlier one.
+
 A refusal that must be stored is returned (and committed); one that is raised is rolled back.
 """
 
@@ -29,7 +31,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from holdfast.stores import base
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
-from holdfast.stores.sql.calls import endings, lost_leases
+from holdfast.stores.sql.calls import endings
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, first_value, send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import (
@@ -39,12 +41,13 @@ from holdfast.stores.sql.rows import (
     key_rows,
     once_rows,
     outcomes,
+    pause_rows,
     shares,
 )
 from holdfast.stores.sql.rows.details import HoldDetails, WaitDetails, encode_details
 from holdfast.stores.sql.rows.key_rows import notify_waiters, require_live_session
 from holdfast.stores.sql.rows.once_codec import spell_payloads
-from holdfast.stores.sql.rows.periods import decode_periods
+from holdfast.stores.sql.rows.periods import decode_periods, read_periods
 from holdfast.stores.sql.schema.statements import (
     COUNT_WAITERS_AHEAD,
     ENQUEUE,
@@ -158,6 +161,11 @@ def acquire(
     refusal = once_rows.acquire_refusal_from_record(
         request, keys.records, is_waiting=number is not None
     )
+    checked = pause_rows.get_checked_pause(connection)
+    if pause := pause_rows.find_running_pause(connection, checked, known.now, request.keys):
+        refusal = _find_refusal_in_pause(connection, request, keys, refusal)
+        if refusal is None:
+            raise pause_rows.build_refusal(pause)
     if refusal is not None:
         return _save_refusal(connection, request, number, refusal)
     closed_groups = [each for each in keys.groups.values() if not each.accepts(request)]
@@ -171,6 +179,23 @@ def acquire(
         wait = {"some_keys": request.keys, "a_number": number, "a_wait_ms": request.wait_ms}
         send(connection, EXTEND_WAIT, wait)
     return _continue_wait(connection, request, number, blockers)
+
+
+def _find_refusal_in_pause(
+    connection: Connection,
+    request: StoreAcquireRequest,
+    keys: attempts.LockedKeys,
+    by_record: Refusal | None,
+) -> Refusal | None:
+    """Return the refusal that need not wait for the end of a pause, if any. A doubt may be an attempt that is about to return."""
+    closures = [each.closure for each in keys.records.values()]
+    if closures:
+        return by_record if all(each and each.by == "done" for each in closures) else None
+    if request.attempt is None:
+        return None
+    periods, now_ms = read_periods(connection)
+    refused = check_missing_record(periods, request.attempt, now_ms)
+    return None if refused is None else base.convert_table_refusal(refused)
 
 
 def _may_pass_waiters(
@@ -301,7 +326,6 @@ def _grant_acquire(
         refused = check_missing_record(periods, attempt, session.now)
         if refused is not None:
             return _save_refusal(connection, request, number, base.convert_table_refusal(refused))
-    lost_leases.require_lost_leases_ended(connection, request.keys, session, periods)
     owner = _choose_owner(request, session)
     details = HoldDetails(token, session.now, request.context)
     previous = tuple(map(keys.find_previous, request.keys))

@@ -1,16 +1,17 @@
-"""Detection of possible data loss in a SQL store. After a loss, a verification period starts and fencing tokens skip ahead.
+"""Detection of possible data loss in a SQL store. After a loss, grants pause, a verification period starts, and tokens skip ahead.
 
 A client checks before its first transaction on a server or file, after losing a connection, and whenever a transaction raises
 `LossSuspected`. The marker, a row that records the database's identity (`losses/markers.py`), is compared with the actual database
-(`Dialect`). The latest token is compared with copies kept outside the database (`losses/witnesses.py`).
+(`Dialect`). The latest token is compared with copies kept outside the database (`losses/witnesses.py`). A client also checks when
+it misses one of its holds (`reclaims.py`).
 
 The period refuses attempts without a lookup if the store has gone back in time, or has lost a part of itself. A store that is empty
 as a whole has begun anew, which is what an application's tests do to it, so its period refuses nothing. A SQLite file that was
 deleted is the exception: a fresh start would have removed its witness file too.
 
 Invariants:
-* Checks that write exclude each other, and one transaction writes the period and the new marker. So a loss starts one period,
-  however many clients notice it.
+* Checks that write exclude each other, and one transaction writes the pause, the period and the new marker. So a loss starts
+  one of each, however many clients notice it.
 * A client whose check has not committed grants nothing.
 * A client that has only read records nothing. It reports what the next check will find.
 * Tokens skip ahead after every restart of a server, because it may have been started from an older copy of its disk.
@@ -21,7 +22,7 @@ from __future__ import annotations
 import logging
 import secrets
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from msgspec.structs import replace
 from sqlalchemy.util import memoized_property
@@ -29,7 +30,9 @@ from sqlalchemy.util import memoized_property
 from holdfast.errors import Unsuitable
 from holdfast.protocol.record_calls import build_periods_view
 from holdfast.runtime.logs import log
+from holdfast.stores import pauses
 from holdfast.stores.fence_recovery import next_fence
+from holdfast.stores.pauses import MissingHold, Pause, RunningPause
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.losses import inspection, markers
@@ -42,12 +45,12 @@ from holdfast.stores.sql.losses.markers import (
     StoredMarker,
 )
 from holdfast.stores.sql.losses.witnesses import Witness, Witnesses, WitnessFile
-from holdfast.stores.sql.rows import periods, reserved_rows
+from holdfast.stores.sql.rows import pause_rows, periods, reserved_rows
 from holdfast.stores.sql.rows.server_trace import read_server_trace, replace_last_server
 from holdfast.stores.sql.schema import tables
 from holdfast.table.once import verification
 from holdfast.table.outcomes import Granted, Imported
-from holdfast.wire import PRECAUTION_PERIOD, TTL_MS_MAX
+from holdfast.wire import PRECAUTION_PERIOD
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -64,6 +67,7 @@ FENCES_LOST_MAX: Final = 100_000
 _DISPLACED: Final = Loss(
     "missing_tables", "the tables were dropped from another schema", is_fresh_start=True
 )
+_HOLD_MISSING: Final = Loss("failover", pauses.MISSING_HOLD_REASON, is_late=True)
 
 
 class _Findings:
@@ -80,6 +84,7 @@ class _Findings:
         self.stored = reserved_rows.read_marker(connection)
         known = Marker(secrets.token_hex(8)) if self.stored is None else self.stored.marker
         self.here = self.dialect.identify_store(connection, known)
+        self.pause = pause_rows.read_pause(connection, known)
 
     @memoized_property
     def last_token(self) -> int:
@@ -87,13 +92,22 @@ class _Findings:
         return self.dialect.read_last_token(self.connection)
 
 
+class _Checked(NamedTuple):
+    """The marker and the latest pause, as a client's last check has left them."""
+
+    marker: Marker
+    pause: Pause | None
+
+
 class LossDetector:
     """One client's detector of data that the database has lost through a restore, a failover or dropped tables."""
 
-    def __init__(self, shown: str, fence_floor: int) -> None:
+    def __init__(self, shown: str, fence_floor: int, find_own_lease_ms: Callable[[], int]) -> None:
+        """`find_own_lease_ms` returns the client's longest lease, which the database may have lost."""
+        self._find_own_lease_ms = find_own_lease_ms
         self._shown = shown
         self._fence_floor = fence_floor
-        self._checked: Marker | None = None
+        self._checked: _Checked | None = None
         self._witnesses = Witnesses()
 
     # -- in every transaction
@@ -106,14 +120,14 @@ class LossDetector:
         checked = self._checked
         if checked is None:
             raise LossSuspected
-        connection.info[markers.CHECKED_PAUSE_MS] = checked.pause_start_ms
-        get_dialect(connection).watch(connection, checked, self._witnesses)
+        connection.info[markers.CHECKED_PAUSE] = checked.pause
+        get_dialect(connection).watch(connection, checked.marker, self._witnesses)
 
     def note_outcome(self, outcome: object) -> None:
         """Save the token of a committed grant or import outside the database, to detect a later restore of an older copy."""
         if self._checked is not None and isinstance(outcome, Granted | Imported):
             token = outcome.token if isinstance(outcome, Granted) else outcome.floor
-            self._witnesses.note(Witness(self._checked.id, token))
+            self._witnesses.note(Witness(self._checked.marker.id, token))
 
     # -- while the database is prepared
 
@@ -129,40 +143,75 @@ class LossDetector:
             or _find_step_back(found, is_new=False)
         ):
             return None
-        return partial(self._accept, found.here, found.here.loss_token, None, None)
+        return partial(
+            self._accept, _Checked(found.here, found.pause), found.here.loss_token, None, None
+        )
 
     def check(
-        self, connection: Connection, *, is_new: bool, created: frozenset[str], is_displaced: bool
+        self,
+        connection: Connection,
+        *,
+        is_new: bool,
+        created: frozenset[str],
+        is_displaced: bool,
+        missing: MissingHold | None = None,
     ) -> Callable[[], None]:
-        """Check for lost data, and start a verification period and skip fencing tokens as needed. Return a post-commit callback.
+        """Check for lost data, and act on it. Return a callback to run after the commit.
 
         Args:
             connection: The transaction that sets up the tables. Only one client at a time runs such a transaction.
             is_new: Whether the row of `holdfast_store` was missing.
             created: The names of the tables that were missing.
             is_displaced: Whether the address may have led to tables in another schema, which were dropped.
+            missing: A hold of this client that the database lacks.
         """
         found = _Findings(connection, self._witnesses)
         loss = _find_loss(found, is_new=is_new, created=created)
         if is_new and is_displaced:
             loss = loss or _DISPLACED
+        if (loss and loss.may_lack_holds) or _is_covered(found, missing):
+            missing = None
+        elif loss is None or loss.is_unlikely:
+            loss = _HOLD_MISSING
+        else:
+            loss = loss._replace(may_lack_holds=True, is_late=True)
+        pause = found.pause
         marker, warning = _raise_tokens(found, is_new=is_new, is_lost=loss is not None)
         if denial := found.dialect.raise_token_floor(connection, self._fence_floor):
             raise Unsuitable(denial)
+        if missing is not None:
+            found.dialect.raise_token_floor(connection, missing.token)
         if loss is not None:
             token = periods.change_periods(connection, partial(_start_period, loss))
             if loss == found.dialect.loss_of_new_store:
                 loss = None  # it needs no warning, and imported doubts keep their ages
             else:
-                marker = _record_loss(marker, loss, token, read_clock_ms(connection))
+                now_ms = read_clock_ms(connection)
+                if loss.may_lack_holds:
+                    pause = self._start_pause(found, loss, token, missing, now_ms)
+                marker = _record_loss(marker, loss, token, pause, now_ms)
         marker, proven = found.dialect.seal_store(connection, marker, self._witnesses)
         if found.stored != StoredMarker(marker, is_copy=False):
             marker = reserved_rows.write_marker(connection, marker)
-        return partial(self._accept, marker, proven, loss, warning)
+        return partial(self._accept, _Checked(marker, pause), proven, loss, warning)
 
-    def _accept(self, marker: Marker, token: int, loss: Loss | None, warning: str | None) -> None:
-        self._witnesses.note(Witness(marker.id, token))
-        self._checked = marker
+    def _start_pause(
+        self, found: _Findings, loss: Loss, token: int, missing: MissingHold | None, now_ms: int
+    ) -> Pause:
+        stored_ms = pause_rows.read_longest_lease_ms(found.connection)
+        length_ms = pauses.choose_length_ms(max(stored_ms, self._find_own_lease_ms()))
+        if found.pause is not None:
+            length_ms = max(length_ms, found.pause.measure_left_ms(now_ms))
+        owner = None if missing is None else missing.owner
+        pause = Pause(now_ms + length_ms, loss.reason, token, loss.is_late, owner)
+        pause_rows.write_pause(found.connection, pause)
+        return pause
+
+    def _accept(
+        self, checked: _Checked, token: int, loss: Loss | None, warning: str | None
+    ) -> None:
+        self._witnesses.note(Witness(checked.marker.id, token))
+        self._checked = checked
         if loss is not None:
             log.log(
                 logging.INFO if loss.is_unlikely else logging.WARNING,
@@ -178,14 +227,21 @@ class LossDetector:
 
 def list_periods(connection: Connection) -> PeriodsView:
     """Return the verification periods. A client that has only read includes the period that the next check will start."""
-    loss = None if markers.CHECKED_PAUSE_MS in connection.info else _predict_loss(connection)[1]
+    loss = None if markers.CHECKED_PAUSE in connection.info else _predict_loss(connection)[1]
     running, now = periods.read_periods(connection)
     return build_periods_view(_start_period(loss, running, 1, now) if loss else running, now)
 
 
+def read_status(connection: Connection) -> tuple[int, RunningPause | None]:
+    """Return the database's clock, and the stored pause if it is running."""
+    now_ms, stored = read_clock_ms(connection), reserved_rows.read_marker(connection)
+    pause = None if stored is None else pause_rows.read_pause(connection, stored.marker)
+    return now_ms, pause_rows.find_running_pause(connection, pause, now_ms)
+
+
 def read_token_ceiling(connection: Connection) -> int:
     """Return a number that is at least every token issued so far, even if the counter has not yet skipped those that it lost."""
-    if markers.CHECKED_PAUSE_MS in connection.info:
+    if markers.CHECKED_PAUSE in connection.info:
         return get_dialect(connection).read_last_token(connection)
     found, loss = _predict_loss(connection)
     if loss is None and (found.stored is None or found.stored.marker == found.here):
@@ -207,30 +263,38 @@ def _start_period(loss: Loss, running: Periods, number: int, now_ms: int) -> Per
     )
 
 
-def _record_loss(marker: Marker, loss: Loss, token: int, now_ms: int) -> Marker:
-    """Return `marker` with a loss that was found at `now_ms`. The pause after an earlier loss goes on."""
-    start_ms = int(min(now_ms, max(loss.renewable_until_ms, marker.pause_start_ms or 0)))
-    has_pause = now_ms - start_ms < TTL_MS_MAX
-    pause_ms = start_ms if has_pause and start_ms < now_ms and marker.server else None
-    marker = replace(marker, loss_ms=now_ms, is_loss_unlikely=not has_pause, pause_ms=pause_ms)
+def _is_covered(found: _Findings, missing: MissingHold | None) -> bool:
+    """Return whether no hold is missing, or another check has started the pause for it."""
+    if missing is None:
+        return True
+    return found.pause is not None and found.pause.covers(missing, read_clock_ms(found.connection))
+
+
+def _record_loss(
+    marker: Marker, loss: Loss, token: int, pause: Pause | None, now_ms: int
+) -> Marker:
+    """Return `marker` with a loss that was found at `now_ms`, after which `pause` is the latest one."""
+    is_paused = pause is not None and pause.measure_left_ms(now_ms) > 0
+    marker = replace(marker, loss_ms=now_ms, is_loss_unlikely=not is_paused)
     # After an unlikely loss, another client's witness may still prove a real one.
     return marker if loss.is_unlikely else replace(marker, loss_token=token, skipped=(0, 0))
 
 
 def _find_loss(found: _Findings, *, is_new: bool, created: frozenset[str]) -> Loss | None:
-    """Return the first of the most serious signs of lost data, with the longest pause that any sign calls for."""
+    """Return the first of the most serious signs of lost data, with a pause if any sign calls for one."""
     found.dialect.tune_for(found.connection, "scans")
     signs = list(_list_losses(found, is_new=is_new, created=created))
-    is_paused = any(each.renewable_until_ms for each in signs)
-    if not is_paused and (step_back := _find_step_back(found, is_new=is_new)):
+    is_paused = any(each.may_lack_holds for each in signs)
+    step_back = None if is_paused else _find_step_back(found, is_new=is_new)
+    if step_back is not None:
         signs.append(step_back)
     if not signs:
         return None
-    until_ms = max(each.renewable_until_ms for each in signs)
     loss = min(signs, key=lambda each: (each.is_unlikely, not each.refuses))
     if loss.refuses and found.stored is None and inspection.is_empty(found.connection):
         loss = _describe_empty_store(found, loss)
-    return loss._replace(renewable_until_ms=until_ms)
+    is_late = step_back is not None and found.file is None  # all clients read a witness file
+    return loss._replace(may_lack_holds=is_paused or step_back is not None, is_late=is_late)
 
 
 def _describe_empty_store(found: _Findings, loss: Loss) -> Loss:

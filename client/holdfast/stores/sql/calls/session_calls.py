@@ -100,11 +100,6 @@ def find_lost_holds(
     }
 
 
-def expire_session(connection: Connection, session: str) -> None:
-    """Mark a session as expired, which ends its holds uncleanly."""
-    connection.execute(update(sessions).where(sessions.c.id == session).values(ended="expired"))
-
-
 def close_session(connection: Connection, session: str) -> list[int]:
     """Close a session, remove its waiters, and return the tokens that were released."""
     memberships = shares.list_memberships(connection, session)

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
-from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS, OTHER_LEASE_MS_MAX
+from holdfast.stores.sql.losses.markers import CHECKED_PAUSE
 from holdfast.stores.sql.schema.lookups import select_by_index
 from holdfast.stores.sql.schema.statements import IS_SESSION_ALIVE
-from holdfast.stores.sql.schema.tables import inline, now_ms, queue, records, requests, sessions
+from holdfast.stores.sql.schema.tables import now_ms, queue, records, requests, sessions
 
 if TYPE_CHECKING:
     from holdfast.stores.base import StoreAcquireRequest
@@ -32,15 +32,13 @@ _IS_REQUEST_NEW: Final = sa.and_(
     _has_no_row(requests.c.session == SESSION, requests.c.request_id == REQUEST),
 )
 _HAS_FEW_ACKNOWLEDGED: Final = sessions.c.settled >= sa.bindparam("least_settled")
-_LONGEST_PAUSE_MS: Final = sessions.c.ttl_ms + inline(OTHER_LEASE_MS_MAX)
-_PAUSE_START_MS: Final = sa.bindparam("pause_start_ms", type_=sa.BigInteger)
-_HAVE_LOST_LEASES_ENDED: Final = now_ms() > _PAUSE_START_MS + _LONGEST_PAUSE_MS
+_HAS_PAUSE_ENDED: Final = now_ms() > sa.bindparam("pause_ends_ms", type_=sa.BigInteger)
 
 MAY_HAVE_FREE_KEY: Final = sa.and_(
     IS_SESSION_ALIVE,
     _IS_REQUEST_NEW,
     _HAS_FEW_ACKNOWLEDGED,
-    _HAVE_LOST_LEASES_ENDED,
+    _HAS_PAUSE_ENDED,
     select_by_index(sa.select(1), records.c.key, KEY).scalar_subquery().is_(None),
     _has_no_row(queue.c.key == KEY),
 )
@@ -49,11 +47,12 @@ MAY_HAVE_FREE_KEY: Final = sa.and_(
 
 def bind_request(connection: sa.Connection, request: StoreAcquireRequest) -> dict[str, object]:
     """Return the values of this module's parameters for a request with one key."""
+    pause = connection.info[CHECKED_PAUSE]
     return {
         "a_key": request.keys[0],
         "a_session": request.session,
         "a_request": request.request_id,
         "an_owner": request.owner,
         "least_settled": request.settled - ACKNOWLEDGED_MAX,
-        "pause_start_ms": connection.info[CHECKED_PAUSE_MS] or 0,
+        "pause_ends_ms": 0 if pause is None else pause.ends_ms,
     }

@@ -36,7 +36,7 @@ def has_rows(connection: Connection, table: sa.Table, *where: sa.ColumnElement[b
 def describe_lost_records(connection: Connection, *is_older: sa.ColumnElement[bool]) -> Loss:
     """Describe the loss of `holdfast_records`. Grants need no pause if the tables of locks and sessions still have older rows."""
     are_kept = all(has_rows(connection, each, *is_older) for each in (locks, sessions))
-    return RECORDS_LOST._replace(renewable_until_ms=0) if are_kept else RECORDS_LOST
+    return RECORDS_LOST._replace(may_lack_holds=False) if are_kept else RECORDS_LOST
 
 
 def read_highest_stored_token(connection: Connection) -> int:

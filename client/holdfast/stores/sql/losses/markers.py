@@ -14,7 +14,6 @@ current stamp with the stamp that the client saw at its last check for lost data
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 import msgspec
@@ -32,12 +31,11 @@ RESERVED_SESSION: Final = "!store"
 """The `session` of the reserved rows. No session can have this id."""
 MARKER_ROW: Final = 0
 PERIODS_ROW: Final = 1
+PAUSE_ROW: Final = 2
 CHECKED_STAMP: Final = "holdfast_stamp"
 """The key in `Connection.info` of the value that `current_stamp` has while the store matches the last checked marker."""
-CHECKED_PAUSE_MS: Final = "holdfast_pause_ms"
-"""The key in `Connection.info` of the last checked marker's `pause_start_ms`. It is absent while a client has only read."""
-OTHER_LEASE_MS_MAX: Final = 60_000
-"""The longest lease of another session that lengthens the pause after a loss (`calls/lost_leases.py`)."""
+CHECKED_PAUSE: Final = "holdfast_pause"
+"""The key in `Connection.info` of the latest `Pause` at the last check, or of None. It is absent while a client has only read."""
 TOKENS_DRAWN_MAX: Final = 1_000_000
 """The most tokens that a role without the right to set the counter skips by drawing them, which takes less than a second."""
 
@@ -56,15 +54,17 @@ class Loss(NamedTuple):
     """A sign that `once` records may have been lost. `cause` is a code such as `restore`, and `reason` explains it to operators.
 
     `is_unlikely` marks a sign that an ordinary crash or maintenance leaves too, so its verification period is only a precaution.
-    `renewable_until_ms` is the latest time at which a lost lease can have been renewed. It is 0 if no lease was lost.
+    `may_lack_holds` is false if the locks and sessions have survived, so that grants need no pause.
     `is_fresh_start` marks a store that has begun anew as a whole, as it does between the tests of an application.
+    `is_late` marks a sign that only some clients see, so that others may have been granted keys since the loss.
     """
 
     cause: VerificationCause
     reason: str
     is_unlikely: bool = False
-    renewable_until_ms: float = math.inf
+    may_lack_holds: bool = True
     is_fresh_start: bool = False
+    is_late: bool = False
 
     @property
     def refuses(self) -> bool:
@@ -107,8 +107,7 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
         id: A random name of the store.
         loss_token: The token that was drawn when a loss was last found, or 0.
         loss_ms: The time at which a loss was last found. The row's column `number` repeats it, for `LAST_LOSS_MS`.
-        is_loss_unlikely: Whether grants need no pause after that loss.
-        pause_ms: The time from which the pause counts, if that is before `loss_ms`. It is never set on SQLite.
+        is_loss_unlikely: Whether no pause was running after that loss.
         records: The oid of `holdfast_records`, if that table exists. On SQLite and MySQL it is 1.
         records_file: The file number of `holdfast_records` (PostgreSQL), or its creation time (MySQL).
         records_path: The file path of `holdfast_records`, which contains the oid of the database (PostgreSQL), or
@@ -124,7 +123,6 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     loss_token: int = 0
     loss_ms: int | None = None
     is_loss_unlikely: bool = False
-    pause_ms: int | None = None
     records: int | None = None
     records_file: int | None = None
     records_path: str | None = None
@@ -133,11 +131,6 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     server: Server | None = None
     skipped: tuple[int, int] = (0, 0)
     has_witness_file: bool = False
-
-    @property
-    def pause_start_ms(self) -> int | None:
-        """The time after which no lost lease was renewed, or None if none was lost."""
-        return None if self.is_loss_unlikely else self.pause_ms or self.loss_ms
 
 
 class StoredMarker(NamedTuple):

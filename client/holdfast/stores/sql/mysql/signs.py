@@ -1,8 +1,7 @@
-"""Signs of a restore, a failover or emptied tables on MySQL and MariaDB, and the time of such a loss. They need no privileges."""
+"""Signs of a restore, a failover or emptied tables on MySQL and MariaDB. They need no privileges."""
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING
 
 from holdfast.stores.sql.losses.markers import COPIED, TABLES_LOST, Loss, Server
@@ -25,18 +24,14 @@ def list_losses(connection: Connection, stored: StoredMarker, here: Marker) -> I
     if here.records is None:
         yield TABLES_LOST
     elif here.records_path != before.records_path:
-        # Two installations of MariaDB may have the same id, so only the same run is certainly the same server.
-        is_dated = earlier.run == now.run and describe_tables(connection)[records.name].written
-        until_ms = _date_loss(connection, started) if is_dated else math.inf
-        yield COPIED._replace(renewable_until_ms=until_ms)
+        yield COPIED
     elif here.records_file != before.records_file and earlier.timeline == now.timeline:
         # A replica has its own creation times, so on another server they show no restore.
         yield _describe_changed_table(connection, before, started)
     if earlier.timeline != now.timeline:
         yield Loss("failover", "the tables are on another server than before")
     elif earlier.started_us != now.started_us and not earlier.is_durable:
-        reason = "the server was restarted, and it does not flush each commit"
-        yield Loss("failover", reason, renewable_until_ms=(started + 1) * 1000)
+        yield Loss("failover", "the server was restarted, and it does not flush each commit")
 
 
 def _describe_changed_table(connection: Connection, before: Marker, started: int) -> Loss:
@@ -50,18 +45,8 @@ def _describe_changed_table(connection: Connection, before: Marker, started: int
     checked = max(before.records_file or 0, (before.loss_ms or 0) // 1000)
     never_empty = found[records.name], found[store.name]
     if any(each.created > max(started, checked) and not each.written for each in never_empty):
-        return Loss("restore", "the tables were rebuilt, as by OPTIMIZE TABLE", True, 0)
+        return Loss("restore", "the tables were rebuilt, as by OPTIMIZE TABLE", True, False)
     newest = max(found[locks.name].created, found[sessions.name].created)
     are_locks_kept = newest <= checked < found[records.name].created
-    until_ms = 0 if are_locks_kept else _date_loss(connection, started)
-    return Loss("restore", "holdfast_records was altered, or replaced by a copy", False, until_ms)
-
-
-def _date_loss(connection: Connection, started: int) -> float:
-    """Return the time in milliseconds since which no table has changed, or infinity if that is unknown."""
-    # MySQL keeps the times of a table that is renamed, so a restored one may have been swapped in at any later time.
-    renames = "SHOW GLOBAL STATUS LIKE 'Com_rename_table'"
-    if not connection.dialect.is_mariadb and int(connection.exec_driver_sql(renames).one()[1]):  # type: ignore[attr-defined]
-        return math.inf
-    times = (max(each.created, each.written) for each in describe_tables(connection).values())
-    return (int(max(started, *times)) + 1) * 1000
+    reason = "holdfast_records was altered, or replaced by a copy"
+    return Loss("restore", reason, may_lack_holds=not are_locks_kept)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -96,26 +95,22 @@ def list_losses(connection: Connection, stored: StoredMarker, here: Marker) -> I
 
 
 def _list_losses_of_server(connection: Connection, before: Server, now: Server) -> Iterator[Loss]:
-    """Yield the signs that the run `now` of a server may lack commits of the run `before`. Only a clean restart has none.
-
-    A server that has the address of an earlier run has started after the end of that run, which renewed no lease later.
-    """
+    """Yield the signs that the run `now` of a server may lack commits of the run `before`. Only a clean restart has none."""
     timeline, is_same_address = before.timeline, before.address == now.address
     if before.system and now.system and before.system != now.system:
         timeline = _FIRST_TIMELINE
         hosts = {(each.address or "").rpartition(":")[0] for each in (before, now)}
         if len(hosts) == 1 and _was_upgraded(connection):
-            yield Loss("restore", "PostgreSQL was upgraded by pg_upgrade", True, 0)
+            yield Loss("restore", "PostgreSQL was upgraded by pg_upgrade", True, False)
         else:
             yield Loss("restore", "the tables come from another PostgreSQL installation")
     if timeline and now.timeline and timeline != now.timeline:
         yield Loss("failover", "PostgreSQL was promoted, or recovered to a point in time")
     elif _ask_server(connection, _RECOVERED_TO_SEGMENT_END):
-        until_ms = now.started_us // 1000 if is_same_address else math.inf
-        yield Loss("restore", "PostgreSQL was started from a base backup", False, until_ms)
+        yield Loss("restore", "PostgreSQL was started from a base backup")
     elif _ask_server(connection, _HAS_REPLAYED):
         reason = "PostgreSQL has recovered at its start, as it does after a crash, from a disk snapshot or as a former standby"
-        yield Loss("failover", reason, True, 0) if is_same_address else Loss("failover", reason)
+        yield Loss("failover", reason, True, False) if is_same_address else Loss("failover", reason)
 
 
 def _list_losses_of_records(connection: Connection, *, is_same_table: bool) -> Iterator[Loss]:

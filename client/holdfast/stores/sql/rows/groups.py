@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from sqlalchemy import BigInteger, bindparam, delete, func, insert, select, update
 
 from holdfast.stores.sql.connections.pipeline import first_row, send
+from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import key_rows, shares
 from holdfast.stores.sql.rows.details import HoldDetails, decode_hold_details, encode_details
 from holdfast.stores.sql.schema import tables
@@ -209,6 +210,22 @@ def join_groups(
         shares.insert_member(connection, key, group_id, request.session, owner, member)
     fences = {key: group.details.token for key, group in present.items()}
     return [fences.get(key, member.token) for key in request.keys]
+
+
+def restore_group(
+    connection: Connection, key: str, present: Group | None, details: HoldDetails, lease_ms: int
+) -> str:
+    """Return the id of the group that a member is put back into: the `present` one, or a new one on the locked key.
+
+    The member's session must be locked. A new group keeps its fence, but its former id may belong to another key by now.
+    """
+    if present is not None:
+        raise_deadlines(connection, [present.id], lease_ms)
+        return present.id
+    ((number,),) = get_dialect(connection).send_number_draw(connection)
+    group_id = encode_group_id(details.token, -number)
+    _start_group(connection, key, group_id, details, lease_ms)
+    return group_id
 
 
 def _start_group(

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
 
     from holdfast.runtime.threads import DaemonThreadPool
+    from holdfast.stores.pauses import MissingHold
     from holdfast.stores.store_address import StoreAddress
 
 
@@ -97,8 +98,8 @@ class _Connection(Connection):
 class Database:
     """The connections of one client to its database."""
 
-    def __init__(self, address: StoreAddress) -> None:
-        """Create the engine without connecting."""
+    def __init__(self, address: StoreAddress, find_own_lease_ms: Callable[[], int] = int) -> None:
+        """Create the engine without connecting. `LossDetector` describes `find_own_lease_ms`."""
         url = make_url(address.url)
         engines.require_driver(url)
         self._address = address
@@ -127,7 +128,7 @@ class Database:
         """The latest choice of a schema, even if its preparation failed."""
         self._may_have_written = False
         self._preparing = threading.Lock()
-        self._losses = LossDetector(address.shown, address.fence_floor)
+        self._losses = LossDetector(address.shown, address.fence_floor, find_own_lease_ms)
 
     # -- on a thread of the application
 
@@ -224,6 +225,14 @@ class Database:
         raise base.overloaded_refusal(
             f"the transaction conflicted with others {TRANSACTION_TRIES_MAX} times; retry"
         )
+
+    def report_missing_hold(self, missing: MissingHold) -> None:
+        """Check for lost data with the evidence that the database lacks a hold, which starts a pause."""
+        with suppress_root_spans():
+            check = partial(self._prepare_database, missing=missing)
+            prepared, report = self._run_transaction_once(check, None)
+        report()
+        self._prepared = prepared
 
     def list_objects(self) -> frozenset[str]:
         """Return the names of the store's tables and other objects that exist. This creates nothing."""
@@ -327,7 +336,9 @@ class Database:
             connection.execution_options(schema_translate_map={None: placement.schema})
         return _Prepared(database_id, lost, placement)
 
-    def _prepare_database(self, connection: Connection) -> _Preparation:
+    def _prepare_database(
+        self, connection: Connection, missing: MissingHold | None = None
+    ) -> _Preparation:
         """Create missing tables, check for lost data and adjust the fencing token counter, while other clients are locked out."""
         self.dialect.lock_creation(connection)
         found = self._find_tables(connection)
@@ -339,7 +350,7 @@ class Database:
         self.dialect.require_privileges(connection, found.placement)
         is_displaced = placement is not None and placement.is_displaced
         report = self._losses.check(
-            connection, is_new=is_new, created=created, is_displaced=is_displaced
+            connection, is_new=is_new, created=created, is_displaced=is_displaced, missing=missing
         )
         return found, report
 

@@ -1,0 +1,446 @@
+"""Tests that a store pauses its grants after it has gone back, and that live holders put their holds back in that pause.
+
+No test waits for a renewal or for the end of a pause: `renew` makes one, and `Outage.end_pause` ends the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+import redis
+from sqlalchemy import NullPool, create_engine
+
+import holdfast
+from holdfast.connection.transport import NoResponse
+from holdfast.protocol.requests import RenewBody
+from holdfast.sessions import lease
+from holdfast.stores.base import not_held_refusal
+from holdfast.stores.pauses import Pause
+from holdfast.stores.redis.functions import PREFIX
+from holdfast.stores.sql.mysql import tables as mysql_tables
+from kit.mysql import to_sqlalchemy_url
+from kit.raw import Raw
+from kit.redis import shift_deadlines
+from kit.waiting import until
+
+from ..shop import OPERATOR
+from .going_back import copy_store
+
+STORES = ("sqlite", "postgres", "mysql", "mariadb", "redis", "valkey")
+SQL_STORES = STORES[:4]
+TTL_SECONDS = 30.0
+
+
+@pytest.fixture(autouse=True)
+def renew_only_on_request(monkeypatch):
+    monkeypatch.setattr(lease, "RENEW_FRACTION", 100.0)
+    monkeypatch.setattr(mysql_tables, "POLLS_BEFORE_REPAIR", 0)
+
+
+class Outage:
+    """The faults of one store, and what an operator sees of them."""
+
+    def __init__(self, address, operator, monkeypatch):
+        self._address, self._is_redis = address, address.startswith("redis")
+        self._operator, self._ended = operator, set()
+        measure = Pause.measure_left_ms
+        monkeypatch.setattr(
+            Pause,
+            "measure_left_ms",
+            lambda pause, now_ms: 0 if pause.token in self._ended else measure(pause, now_ms),
+        )
+
+    def _act(self, on_redis, statement):
+        if self._is_redis:
+            with redis.Redis.from_url(self._address) as server:
+                on_redis(server)
+            return
+        with create_engine(to_sqlalchemy_url(self._address), poolclass=NullPool).begin() as line:
+            line.exec_driver_sql(statement)
+
+    async def change_server(self):
+        """Leave a sign of a loss that every client sees, and let a newcomer find it."""
+        self._act(lambda it: it.hset(f"{PREFIX}pause", "run", "other"), "DROP TABLE holdfast_queue")
+        newcomer = Raw(self._operator)
+        refused = await newcomer.acquire(await newcomer.session(ttl=1.0), "conformance/any")
+        assert "grants no lock for another" in refused.body["detail"]
+
+    def expire_sessions(self):
+        self._act(
+            lambda it: shift_deadlines(it, seconds=-3600),
+            "UPDATE holdfast_sessions SET deadline_ms = deadline_ms - 3600000",
+        )
+
+    def drop_hold(self, key, token):
+        statement = f"DELETE FROM holdfast_locks WHERE token = {token}"  # noqa: S608 - a number
+        self._act(lambda it: it.delete(f"{PREFIX}k:{key}"), statement)
+
+    async def read_pause(self):
+        return (await self._operator.cluster_info()).raw.get("pause")
+
+    async def end_pause(self):
+        self._ended.add((await self.read_pause())["token"])
+        self._act(lambda it: it.hset(f"{PREFIX}pause", "ends", it.time()[0] * 1000), "SELECT 1")
+
+    async def list_tokens(self, key):
+        return sorted(each.token for each in (await self._operator.read_lock(key)).holders)
+
+
+@pytest.fixture
+async def outage(address, clients, monkeypatch):
+    async with (operator := clients(ttl=1.0)).lock("conformance/first", wait=30.0):
+        pass
+    return Outage(address, operator, monkeypatch)
+
+
+@pytest.fixture
+def new_worker(clients):
+    return lambda **settings: clients(**{"ttl": TTL_SECONDS} | settings)
+
+
+async def renew(*grants):
+    """Make one renewal of each grant's session, in this order."""
+    for session in [each._hold.session for each in grants]:
+        final = await session.requester.send_and_retry(RenewBody(session.id), give_up_at=1e18)
+        if final.response.code is None:
+            session._keeper._accept_renewal(final.response)
+        session.end_if_cluster_ended_it(final.response)
+
+
+KINDS = {
+    "exclusive": lambda client, key: client.lock(key),
+    "two keys": lambda client, key: client.lock([key, f"{key}/second"]),
+    "reader": lambda client, key: client.shared([key, f"{key}/second"]),
+    "permit": lambda client, key: client.semaphore(key, limit=2),
+}
+
+
+@pytest.mark.parametrize("lost", ["the holds", "the session", "the renewals"])
+async def test_holders_keep_their_tokens_and_later_tokens_are_higher(
+    outage, new_worker, address, key, lost
+):
+    worker, newcomer = new_worker(), new_worker()
+    if lost == "the holds":
+        await worker.lock(f"{key}/earlier").acquire()
+    go_back = copy_store(address)
+    grants = {name: await take(worker, f"{key}/{name}").acquire() for name, take in KINDS.items()}
+    if lost == "the renewals":
+        outage.expire_sessions()
+        await outage.change_server()
+    else:
+        go_back()
+    await renew(grants["exclusive"])
+    await outage.end_pause()
+    for name, grant in grants.items():
+        assert (grant.is_lost, await outage.list_tokens(f"{key}/{name}")) == (False, [grant.token])
+        assert not await newcomer.acquire_lock(f"{key}/{name}")
+    async with newcomer.shared(f"{key}/reader") as reader:
+        assert reader.fence == grants["reader"].token
+    await renew(grants["exclusive"])
+    assert await outage.read_pause() is None
+    for name, grant in grants.items():
+        assert await grant.release()
+        async with newcomer.lock(f"{key}/{name}") as later:
+            assert later.token > grants["permit"].token
+
+
+async def test_caller_in_the_pause_gets_an_error_with_the_cause_and_never_false(
+    outage, new_worker, key, caplog
+):
+    await new_worker().lock(key).acquire()
+    await outage.change_server()
+    assert TTL_SECONDS - 10 < (await outage.read_pause())["left_ms"] / 1000 <= TTL_SECONDS
+    with pytest.raises(holdfast.Unreachable, match=r"grants no lock for another \d+\.\d s"):
+        await new_worker(timeout=1.5).acquire_lock(key)
+    assert "grants no lock for another" in caplog.text
+    waiting = asyncio.ensure_future(new_worker().acquire_lock(f"{key}/free"))
+    await outage.end_pause()
+    assert await waiting
+
+
+@pytest.mark.parametrize(("ttl", "seconds"), [(1.0, 10), (86_400.0, 60)])
+async def test_pause_is_bounded_whatever_the_leases(outage, new_worker, key, ttl, seconds):
+    await Raw(new_worker()).session(ttl)
+    await outage.change_server()
+    assert seconds - 8 < (await outage.read_pause())["left_ms"] / 1000 <= seconds
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_release_before_the_renewal_succeeds_and_is_not_undone(
+    outage, new_worker, address, key, kind
+):
+    worker, go_back = new_worker(), copy_store(address)
+    kept = await worker.lock(f"{key}/kept").acquire()
+    async with KINDS[kind](worker, key):
+        go_back()
+    await renew(kept)
+    assert (await outage.list_tokens(key), await outage.list_tokens(kept.key)) == ([], [kept.token])
+
+
+def test_blocking_release_before_the_renewal_succeeds(address, key):
+    with holdfast.connect_sync(address, ttl=TTL_SECONDS) as worker:
+        with worker.lock(key, wait=30.0):
+            go_back = copy_store(address)
+        assert worker.acquire_lock(f"{key}/lost")
+        go_back()
+        assert worker.release_lock(f"{key}/lost")
+
+
+@pytest.mark.parametrize("earlier", ["exclusive", "reader", "permit"])
+@pytest.mark.parametrize("later", ["exclusive", "reader"])
+async def test_earlier_holder_whose_release_was_lost_is_displaced(
+    outage, new_worker, address, key, earlier, later
+):
+    async with KINDS[earlier](new_worker(), key):
+        go_back = copy_store(address)
+    grant = await KINDS[later](new_worker(), key).acquire()
+    go_back()
+    await renew(grant)
+    assert (grant.is_lost, await outage.list_tokens(key)) == (False, [grant.token])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_later_holder_is_never_displaced_and_the_session_keeps_its_other_locks(
+    outage, new_worker, address, key, kind
+):
+    worker, other = new_worker(), new_worker()
+    go_back = copy_store(address)
+    kept = await worker.lock(f"{key}/kept").acquire()
+    grant = await KINDS[kind](worker, key).acquire()
+    go_back()
+    later = await take_despite_pause(outage, other, key)
+    await renew(grant)
+    assert (grant.is_lost, kept.is_lost) == (True, False)
+    assert await outage.list_tokens(key) == [later.token]
+    with pytest.raises(holdfast.LockLost, match="another caller may have had its key"):
+        grant.raise_if_lost()
+
+
+async def take_despite_pause(outage, client, key):
+    """Take a key after a loss whose pause, if the store has noticed it, is over, and start another one."""
+    taking = asyncio.ensure_future(client.lock(key).acquire())
+
+    async def is_taken():
+        if await outage.read_pause():
+            await outage.end_pause()
+        return taking.done()
+
+    await until(is_taken)
+    await outage.change_server()
+    return taking.result()
+
+
+async def test_permit_returns_to_a_semaphore_that_is_full_of_earlier_ones(
+    outage, new_worker, address, key
+):
+    first = await new_worker().semaphore(key, limit=2).acquire()
+    async with new_worker().semaphore(key, limit=2):
+        go_back = copy_store(address)
+    last = await new_worker().semaphore(key, limit=2).acquire()
+    go_back()
+    await renew(last, first)
+    assert not first.is_lost
+    assert not last.is_lost
+    assert {first.token, last.token} < set(await outage.list_tokens(key))
+
+
+async def test_reader_returns_after_a_later_reader_has_come_back_and_left(
+    outage, new_worker, address, key
+):
+    go_back = copy_store(address)
+    first, second = [await new_worker().shared(key).acquire() for _ in range(2)]
+    go_back()
+    await outage.change_server()
+    assert await second.release()
+    await renew(first)
+    assert (first.is_lost, await outage.list_tokens(key)) == (False, [first.token])
+
+
+async def test_waiter_whose_grant_was_lost_leaves_the_queue(
+    outage, new_worker, address, queue_is, key
+):
+    async with new_worker().lock(key):
+        taking = asyncio.ensure_future(new_worker().lock(key, wait=60.0).acquire())
+        await queue_is(key, 1)
+        go_back = copy_store(address)
+    grant = await taking
+    go_back()
+    await renew(grant)
+    await queue_is(key, 0)
+    assert await outage.list_tokens(key) == [grant.token]
+
+
+async def test_forced_hold_is_not_put_back_and_starts_no_pause(outage, new_worker, key):
+    grant = await new_worker().lock(key).acquire()
+    await new_worker().force_release(key, **OPERATOR)
+    await renew(grant)
+    assert (grant.is_lost, await outage.list_tokens(key)) == (True, [])
+    assert await outage.read_pause() is None
+
+
+async def test_expired_session_is_not_put_back_without_a_loss(outage, new_worker, key):
+    grant = await new_worker().lock(key).acquire()
+    outage.expire_sessions()
+    await renew(grant)
+    assert (grant.is_lost, await outage.read_pause()) == (True, None)
+
+
+async def test_holder_that_misses_the_pause_loses_its_lock_and_starts_no_second_one(
+    outage, new_worker, address, key
+):
+    go_back = copy_store(address)
+    prompt, late = [await new_worker().lock(f"{key}/{each}").acquire() for each in range(2)]
+    go_back()
+    await renew(prompt)
+    await outage.end_pause()
+    await renew(late)
+    assert (prompt.is_lost, late.is_lost, await outage.read_pause()) == (False, True, None)
+
+
+async def test_client_whose_holds_keep_vanishing_pauses_the_store_only_once(
+    outage, new_worker, key
+):
+    faulty = new_worker(owner="faulty")
+    first = await faulty.lock(key).acquire()
+    outage.drop_hold(key, first.token)
+    await renew(first)
+    await outage.end_pause()
+    second = await faulty.lock(f"{key}/2").acquire()
+    outage.drop_hold(second.key, second.token)
+    await renew(second)
+    assert (first.is_lost, second.is_lost, await outage.read_pause()) == (False, True, None)
+    third = await new_worker(owner="another").lock(f"{key}/3").acquire()
+    outage.drop_hold(third.key, third.token)
+    await renew(third)
+    assert not third.is_lost
+
+
+async def test_repeated_release_that_the_store_has_forgotten_starts_no_pause(
+    outage, new_worker, key, monkeypatch
+):
+    worker = new_worker()
+    store = worker._transport._store
+    grant, release, tries = await worker.lock(key).acquire(), store.release, []
+
+    async def lose_first_response(operation):
+        tries.append(operation)
+        if len(tries) > 1:
+            raise not_held_refusal(None)
+        await release(operation)
+        raise NoResponse("the response was lost")
+
+    monkeypatch.setattr(store, "release", lose_first_response)
+    await grant.release()
+    assert (await outage.list_tokens(key), await outage.read_pause()) == ([], None)
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_every_live_hold_survives_random_steps_back(outage, new_worker, address, key, seed):
+    """Workers take and release keys at random. After each step back, all holds are back, and no key can be taken from them."""
+    rng = random.Random(seed)  # noqa: S311 - a seeded test
+    workers, held = [new_worker() for _ in range(3)], []
+
+    async def work(steps):
+        for _ in range(steps):
+            if held and rng.random() < 0.4:
+                assert await held.pop(rng.randrange(len(held))).release()
+                continue
+            take = KINDS[rng.choice(list(KINDS))]
+            with contextlib.suppress(holdfast.NotAcquired):
+                lock = take(rng.choice(workers), f"{key}/{rng.randrange(4)}")
+                with contextlib.suppress(
+                    holdfast.Refused
+                ):  # a key that is in use with another limit
+                    held.append(await asyncio.ensure_future(lock.acquire()))
+
+    for _ in range(2):
+        await work(6)
+        go_back = copy_store(address)
+        await work(12)
+        go_back()
+        if rng.random() < 0.5:
+            outage.expire_sessions()
+        await outage.change_server()
+        if held:
+            assert await held.pop().release()
+        await renew(*rng.sample(held, len(held)))
+        for grant in held:
+            assert not grant.is_lost
+            for each in grant.keys:
+                assert grant.token in await outage.list_tokens(each)
+        await outage.end_pause()
+
+
+class TestAttempts:
+    STORES = SQL_STORES
+
+    @pytest.mark.parametrize("lost", ["the attempt", "the session", "the renewals"])
+    async def test_result_before_the_renewal_is_stored(
+        self, outage, new_worker, address, key, lost
+    ):
+        worker, runs = new_worker(), []
+        if lost == "the attempt":
+            await worker.lock(f"{key}/earlier").acquire()
+        go_back = copy_store(address)
+
+        async def send(key):
+            runs.append(key)
+            if lost == "the renewals":
+                outage.expire_sessions()
+            else:
+                go_back()
+            await outage.change_server()
+            return "sent"
+
+        assert await worker.once("{key}")(send)(key) == "sent"
+        assert await new_worker().once("{key}")(send)(key) == "sent"
+        assert runs == [key]
+
+    @pytest.mark.parametrize("is_renewed", [False, True])
+    async def test_failure_leaves_a_doubt_although_the_start_of_the_body_was_lost(
+        self, outage, new_worker, address, key, is_renewed
+    ):
+        copies = []
+
+        async def look_up(key):
+            copies.append(copy_store(address))
+            return holdfast.NOT_DONE
+
+        @new_worker().once("{key}", recover=look_up, verify=True)
+        async def charge(key):
+            copies[0]()
+            await outage.change_server()
+            if is_renewed:
+                await renew(holdfast.current_grant())
+            raise TimeoutError
+
+        with pytest.raises(TimeoutError):
+            await charge(key)
+        assert [each.key for each in await new_worker().list_closed(by="in_doubt")] == [key]
+
+    async def test_inherited_doubt_returns_with_its_attempt(self, outage, new_worker, address, key):
+        worker, go_back = new_worker(), copy_store(address)
+
+        async def look_up(key):
+            go_back()
+            await outage.change_server()
+            raise ConnectionError
+
+        @worker.once("{key}", recover=look_up)
+        async def charge(key):
+            raise TimeoutError
+
+        with pytest.raises(TimeoutError):
+            await charge(key)
+        with pytest.raises(ConnectionError):
+            await charge(key)
+        assert [each.key for each in await new_worker().list_closed(by="in_doubt")] == [key]
+
+    async def test_operator_can_end_the_pause(self, outage, new_worker, key):
+        await outage.change_server()
+        await new_worker().end_verification(**OPERATOR)
+        assert await outage.read_pause() is None
+        assert await new_worker().acquire_lock(key)
