@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from holdfast.stores.base import not_held_refusal
 from holdfast.stores.sql.calls import reclaims
 from holdfast.stores.sql.rows.pause_rows import get_checked_pause
+from holdfast.stores.sql.rows.periods import require_checked_store
+from holdfast.table.operations import Release
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     from holdfast.stores.granted_holds import GrantedHolds, TrackedHold
     from holdfast.stores.reclaiming import Reclaim
     from holdfast.stores.sql.runner.database import Database
-    from holdfast.table.operations import Complete, MarkAttempt, Release
+    from holdfast.table.operations import Complete, MarkAttempt
 
 
 class Recovery:
@@ -59,9 +61,9 @@ class Recovery:
 
     def list_stale_attempts(self, connection: Connection, session: str) -> list[int]:
         """Return the tokens of a session's attempts whose records may lack what they have reported."""
-        if get_checked_pause(connection) is None:
-            return []
         in_use = self._granted.list_in_use(session)
+        if any(each.marks for each in in_use):
+            require_checked_store(connection)
         return [each.granted.token for each in in_use if _is_stale(connection, each)]
 
     def require_current_attempt[*Arguments, T](
@@ -72,6 +74,8 @@ class Recovery:
         def checked(connection: Connection, *args: *Arguments) -> T:
             session = call.session
             hold = self._granted.find_hold(session, call.token)
+            if hold and hold.marks and isinstance(call, Release):
+                require_checked_store(connection)  # its marks decide what the release leaves
             if hold and _is_stale(connection, hold) and self._granted.find_live_holder(session):
                 raise not_held_refusal(None)
             return work(connection, *args)
