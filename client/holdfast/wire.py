@@ -36,6 +36,8 @@ KEYS_PER_ACQUIRE_CEILING: Final = 256
 KEYS_PER_ACQUIRE_MAX: Final = 64
 SESSION_ID_CHARS_MIN: Final = 16
 SESSION_ID_CHARS_MAX: Final = 64
+HEARTBEAT_OWNER_PREFIX: Final = "holdfast "
+"""The beginning of the owner names of reconcilers' heartbeats and backlog reports. These sessions never have a hold."""
 REQUEST_ID_CHARS_MAX: Final = 128
 OWNER_BYTES_MAX: Final = 256
 CONTEXT_BYTES_MAX: Final = 128

@@ -72,7 +72,8 @@ KEEPING_RECORDS = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster"
 SECOND_STYLES = {("postgres", "blocking"), ("cluster", "async")}
 """The pairs of a server and a style that the gate leaves out, because it has the same style on another server."""
 SAMPLED = ("postgres", "mysql", "cluster")
-"""The servers that share the cases of a test in the gate, if memory and SQLite run all of them under the same rules."""
+"""The servers that share the cases of a test in the gate, if memory and SQLite run all of them under the same rules.
+A module without memory can ask for that with `IS_SAMPLED`."""
 PATIENCE_SECONDS = 20.0
 TTL_SECONDS = 1.0
 """The shortest that there is: whoever waits for a lease to end waits for so long."""
@@ -89,6 +90,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     names = NETWORKED if "proxied" in metafunc.fixturenames else STORES
     names = WHOLE if "whole_table" in metafunc.fixturenames else names
     names = getattr(metafunc.cls or metafunc.module, "STORES", names)
+    is_sampled = getattr(metafunc.module, "IS_SAMPLED", {"memory", "sqlite"} <= set(names))
 
     def build_marks(store: str, style: str | None = None) -> list[pytest.MarkDecorator]:
         marks = [pytest.mark.needs(NEEDS[store])] if store in NEEDS else []
@@ -96,7 +98,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         is_spare = has_stand_in and metafunc.definition.name not in TESTS_FOR_ALL_VARIANTS
         if is_spare or store in NOT_INSTALLED_FOR_GATE or (store, style) in SECOND_STYLES:
             marks.append(pytest.mark.release)
-        elif store in SAMPLED and {"memory", "sqlite"} <= set(names):
+        elif store in SAMPLED and is_sampled:
             marks.append(pytest.mark.sampled("store", "style"))
         return marks
 

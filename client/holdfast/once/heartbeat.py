@@ -27,7 +27,6 @@ from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.requests import RenewBody, Request, SessionAgesBody
 from holdfast.protocol.views import SessionAgesView
 from holdfast.runtime.logs import log
-from holdfast.stores.pauses import HEARTBEAT_OWNER_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -168,7 +167,7 @@ def compile_templates(heartbeats: Iterable[Heartbeat]) -> re.Pattern[str]:
 
 async def read_store_summary(client: ClusterCalls) -> ReconcilerSummary:
     """Read a SQL store's reconciler heartbeats, and count unsettled keys without a reconciler. The count may be a lower bound."""
-    found = await _send_request(client, SessionAgesBody(HEARTBEAT_OWNER_PREFIX))
+    found = await _send_request(client, SessionAgesBody(wire.HEARTBEAT_OWNER_PREFIX))
     heartbeats = select_heartbeats(decode_response(found, SessionAgesView).ages_ms.items())
     covered, uncovered, is_complete = compile_templates(heartbeats), 0, True
     try:

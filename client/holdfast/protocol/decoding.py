@@ -33,7 +33,7 @@ class ReceivedProblem(ProblemBody, frozen=True):
     lasting: bool = False
 
 
-class ReceivedLease(RenewedView, frozen=True):
+class ReceivedLease(RenewedView, frozen=True, omit_defaults=False):
     """The response to opening or renewing a session. Only a renewal lists the tokens of force-released locks in `forced`.
 
     `lost` has those of the locks that a SQL or Redis store has lost, and that could not be put back.

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 
 from holdfast.stores.base import DoneResult, Work
-from holdfast.stores.pauses import HEARTBEAT_OWNER_PREFIX
 from holdfast.table.operations import (
     Acquire,
     Cancel,
@@ -27,7 +26,7 @@ from holdfast.table.operations import (
     Release,
 )
 from holdfast.table.outcomes import Granted
-from holdfast.wire import MS_PER_SECOND
+from holdfast.wire import HEARTBEAT_OWNER_PREFIX, MS_PER_SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -31,8 +31,6 @@ PAUSE_MS_MAX: Final = 60_000
 SAME_OWNER_MS: Final = 600_000
 """The time after a pause in which the client whose missing hold has started it cannot start another."""
 RETRY_AFTER_MS_MAX: Final = 500
-HEARTBEAT_OWNER_PREFIX: Final = "holdfast "
-"""The beginning of the owner names of reconcilers' heartbeats. These sessions have long leases, but never a hold."""
 
 MISSING_HOLD_REASON: Final = "the store lacked a lock that it had granted"
 

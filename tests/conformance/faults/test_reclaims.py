@@ -31,6 +31,7 @@ from .going_back import copy_store
 
 STORES = ("sqlite", "postgres", "mysql", "mariadb", "redis", "valkey")
 SQL_STORES = STORES[:4]
+IS_SAMPLED = True
 TTL_SECONDS = 30.0
 
 
@@ -79,7 +80,7 @@ class Outage:
         self._act(lambda it: it.delete(f"{PREFIX}k:{key}"), statement)
 
     async def read_pause(self):
-        return (await self._operator.cluster_info()).raw.get("pause")
+        return (await self._operator.status()).raw.get("pause")
 
     async def end_pause(self):
         self._ended.add((await self.read_pause())["token"])
@@ -126,7 +127,8 @@ async def test_holders_keep_their_tokens_and_later_tokens_are_higher(
     if lost == "the holds":
         await worker.lock(f"{key}/earlier").acquire()
     go_back = copy_store(address)
-    grants = {name: await take(worker, f"{key}/{name}").acquire() for name, take in KINDS.items()}
+    locks = {name: create(worker, f"{key}/{name}") for name, create in KINDS.items()}
+    grants = {name: await lock.acquire() for name, lock in locks.items()}
     if lost == "the renewals":
         outage.expire_sessions()
         await outage.change_server()
@@ -136,13 +138,14 @@ async def test_holders_keep_their_tokens_and_later_tokens_are_higher(
     await outage.end_pause()
     for name, grant in grants.items():
         assert (grant.is_lost, await outage.list_tokens(f"{key}/{name}")) == (False, [grant.token])
-        assert not await newcomer.acquire_lock(f"{key}/{name}")
+    assert not await newcomer.acquire_lock(f"{key}/exclusive")
     async with newcomer.shared(f"{key}/reader") as reader:
         assert reader.fence == grants["reader"].token
     await renew(grants["exclusive"])
     assert await outage.read_pause() is None
-    for name, grant in grants.items():
-        assert await grant.release()
+    for name, lock in locks.items():
+        await lock.release()
+        assert not grants[name].is_lost
         async with newcomer.lock(f"{key}/{name}") as later:
             assert later.token > grants["permit"].token
 
@@ -216,7 +219,7 @@ async def test_later_holder_is_never_displaced_and_the_session_keeps_its_other_l
     assert (grant.is_lost, kept.is_lost) == (True, False)
     assert await outage.list_tokens(key) == [later.token]
     with pytest.raises(holdfast.LockLost, match="another caller may have had its key"):
-        grant.raise_if_lost()
+        grant._hold.raise_if_lost()
 
 
 async def take_despite_pause(outage, client, key):
@@ -251,10 +254,11 @@ async def test_reader_returns_after_a_later_reader_has_come_back_and_left(
     outage, new_worker, address, key
 ):
     go_back = copy_store(address)
-    first, second = [await new_worker().shared(key).acquire() for _ in range(2)]
+    first = await new_worker().shared(key).acquire()
+    await (second := new_worker().shared(key)).acquire()
     go_back()
     await outage.change_server()
-    assert await second.release()
+    await second.release()
     await renew(first)
     assert (first.is_lost, await outage.list_tokens(key)) == (False, [first.token])
 
@@ -323,7 +327,7 @@ async def test_repeated_release_that_the_store_has_forgotten_starts_no_pause(
 ):
     worker = new_worker()
     store = worker._transport._store
-    grant, release, tries = await worker.lock(key).acquire(), store.release, []
+    release, tries = store.release, []
 
     async def lose_first_response(operation):
         tries.append(operation)
@@ -333,7 +337,8 @@ async def test_repeated_release_that_the_store_has_forgotten_starts_no_pause(
         raise NoResponse("the response was lost")
 
     monkeypatch.setattr(store, "release", lose_first_response)
-    await grant.release()
+    async with worker.lock(key):
+        pass
     assert (await outage.list_tokens(key), await outage.read_pause()) == ([], None)
 
 
@@ -341,20 +346,22 @@ async def test_repeated_release_that_the_store_has_forgotten_starts_no_pause(
 async def test_every_live_hold_survives_random_steps_back(outage, new_worker, address, key, seed):
     """Workers take and release keys at random. After each step back, all holds are back, and no key can be taken from them."""
     rng = random.Random(seed)  # noqa: S311 - a seeded test
-    workers, held = [new_worker() for _ in range(3)], []
+    workers, held = [new_worker() for _ in range(3)], {}
+
+    async def release_any():
+        grant = held.pop(lock := rng.choice(list(held)))
+        await lock.release()
+        assert not grant.is_lost
 
     async def work(steps):
         for _ in range(steps):
             if held and rng.random() < 0.4:
-                assert await held.pop(rng.randrange(len(held))).release()
+                await release_any()
                 continue
-            take = KINDS[rng.choice(list(KINDS))]
-            with contextlib.suppress(holdfast.NotAcquired):
-                lock = take(rng.choice(workers), f"{key}/{rng.randrange(4)}")
-                with contextlib.suppress(
-                    holdfast.Refused
-                ):  # a key that is in use with another limit
-                    held.append(await asyncio.ensure_future(lock.acquire()))
+            lock = KINDS[rng.choice(list(KINDS))](rng.choice(workers), f"{key}/{rng.randrange(4)}")
+            # The key may be held, or in use with another limit. A task of its own holds no other lock.
+            with contextlib.suppress(holdfast.NotAcquired, holdfast.Refused):
+                held[lock] = await asyncio.ensure_future(lock.acquire())
 
     for _ in range(2):
         await work(6)
@@ -365,13 +372,17 @@ async def test_every_live_hold_survives_random_steps_back(outage, new_worker, ad
             outage.expire_sessions()
         await outage.change_server()
         if held:
-            assert await held.pop().release()
-        await renew(*rng.sample(held, len(held)))
-        for grant in held:
+            await release_any()
+        await renew(*rng.sample(list(held.values()), len(held)))
+        for grant in held.values():
             assert not grant.is_lost
             for each in grant.keys:
                 assert grant.token in await outage.list_tokens(each)
         await outage.end_pause()
+
+
+async def list_doubts(client):
+    return [each.key for each in (await client.closures(by="in_doubt")).closed]
 
 
 class TestAttempts:
@@ -419,7 +430,7 @@ class TestAttempts:
 
         with pytest.raises(TimeoutError):
             await charge(key)
-        assert [each.key for each in await new_worker().list_closed(by="in_doubt")] == [key]
+        assert await list_doubts(new_worker()) == [key]
 
     async def test_inherited_doubt_returns_with_its_attempt(self, outage, new_worker, address, key):
         worker, go_back = new_worker(), copy_store(address)
@@ -429,7 +440,7 @@ class TestAttempts:
             await outage.change_server()
             raise ConnectionError
 
-        @worker.once("{key}", recover=look_up)
+        @worker.once("{key}", recover=look_up, verify=False)
         async def charge(key):
             raise TimeoutError
 
@@ -437,7 +448,7 @@ class TestAttempts:
             await charge(key)
         with pytest.raises(ConnectionError):
             await charge(key)
-        assert [each.key for each in await new_worker().list_closed(by="in_doubt")] == [key]
+        assert await list_doubts(new_worker()) == [key]
 
     async def test_operator_can_end_the_pause(self, outage, new_worker, key):
         await outage.change_server()

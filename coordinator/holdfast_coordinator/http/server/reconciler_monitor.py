@@ -5,9 +5,10 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from holdfast.once.heartbeat import COMMON_PREFIX, compile_templates, select_heartbeats
+from holdfast.once.heartbeat import compile_templates, select_heartbeats
 from holdfast.protocol.cluster.node_report import Heartbeat, ReconcilerSummary
 from holdfast.table.once import doubt_summary
+from holdfast.wire import HEARTBEAT_OWNER_PREFIX
 from holdfast_coordinator.http.server.doubt_monitor import SummaryMonitor
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ class ReconcilerScan:
         self._ages_ms += [
             (each.owner, self._now_ms - (each.deadline_ms - each.ttl_ms))
             for each in self._sessions[-count:]
-            if each.owner and each.owner.startswith(COMMON_PREFIX) and each.deadline_ms
+            if each.owner and each.owner.startswith(HEARTBEAT_OWNER_PREFIX) and each.deadline_ms
         ]
         del self._sessions[-count:]
         if self._sessions:

@@ -20,6 +20,7 @@ from holdfast.stores.sql.rows.reserved_rows import write_reserved_row
 from holdfast.stores.sql.schema.key_walk import starts_with
 from holdfast.stores.sql.schema.tables import requests, sessions
 from holdfast.table.once.verification import find_period
+from holdfast.wire import HEARTBEAT_OWNER_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,7 +54,7 @@ def write_pause(connection: Connection, pause: Pause) -> None:
 
 def read_longest_lease_ms(connection: Connection) -> int:
     """Return the longest TTL among the sessions that can have holds. Deadlines prove nothing, as renewals may be lost."""
-    is_heartbeat = starts_with(sessions.c.owner, pauses.HEARTBEAT_OWNER_PREFIX)
+    is_heartbeat = starts_with(sessions.c.owner, HEARTBEAT_OWNER_PREFIX)
     may_hold = sessions.c.ended.is_(None), or_(sessions.c.owner.is_(None), ~is_heartbeat)
     return int(connection.scalar(select(func.max(sessions.c.ttl_ms)).where(*may_hold)) or 0)
 
