@@ -153,8 +153,23 @@ class NodeInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class GrantPause:
+    """A pause in which a SQL or Redis store grants no lock, so that live holders can put back the locks that it may have lost.
+
+    Attributes:
+        remaining: The seconds until the pause ends.
+        reason: Why it has started, for people.
+        is_after_loss: Whether there is a sign of a loss. It is false while a new, empty Redis only waits for one.
+    """
+
+    remaining: float
+    reason: str
+    is_after_loss: bool
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterInfo:
-    """The cluster status as one node sees it.
+    """The cluster status as one node sees it. A SQL or Redis store appears as a cluster of one node.
 
     Attributes:
         node: The name of the responding node.
@@ -165,6 +180,7 @@ class ClusterInfo:
         applied_index: The highest log index that the node has applied.
         cluster_time: The replicated clock that measures leases, in seconds.
         raw: The decoded response body.
+        pause: The running pause of a SQL or Redis store's grants, or None.
     """
 
     node: str
@@ -175,3 +191,4 @@ class ClusterInfo:
     applied_index: int
     cluster_time: float
     raw: Mapping[str, Any] = field(repr=False, compare=False)
+    pause: GrantPause | None = None

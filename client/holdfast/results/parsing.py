@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, cast
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Struct, UnsetType
 
 from holdfast import wire
 from holdfast.protocol import views
@@ -15,7 +15,15 @@ from holdfast.protocol.history import history_views
 from holdfast.results.closed import Blocked, ClosedPage, Closure, Doubt
 from holdfast.results.explanation import Blocker, Durations, Explanation
 from holdfast.results.granted import convert_checkpoint, convert_previous
-from holdfast.results.locks import ClusterInfo, Holder, LockInfo, LockPage, NodeInfo, Waiter
+from holdfast.results.locks import (
+    ClusterInfo,
+    GrantPause,
+    Holder,
+    LockInfo,
+    LockPage,
+    NodeInfo,
+    Waiter,
+)
 from holdfast.results.records import HistoryGap, HistoryPage, LateWrite, Record, ms_to_seconds
 from holdfast.results.transfer import RecordPage, VerificationPeriod
 from holdfast.wire import MS_PER_SECOND
@@ -125,6 +133,28 @@ def parse_lock_page(raw: Mapping[str, Any]) -> LockPage:
     )
 
 
+class _PauseView(Struct, frozen=True):
+    """The fields of a store's `RunningPause`. Its `token` is 0 if there is no sign of a loss."""
+
+    left_ms: int
+    reason: str
+    token: int
+
+
+class _StoreStatusView(Struct, frozen=True):
+    """What a SQL or Redis store adds to the status of a node."""
+
+    pause: _PauseView | None = None
+
+
+def parse_pause(raw: Mapping[str, Any]) -> GrantPause | None:
+    """Parse the running pause in a status response, if it has one."""
+    view = decode_response(raw, _StoreStatusView).pause
+    if view is None:
+        return None
+    return GrantPause(view.left_ms / MS_PER_SECOND, view.reason, is_after_loss=view.token != 0)
+
+
 def parse_cluster_info(raw: Mapping[str, Any]) -> ClusterInfo:
     """Parse the cluster status response of `GET /v1/cluster`."""
     view = decode_response(raw, views.ClusterView)
@@ -141,6 +171,7 @@ def parse_cluster_info(raw: Mapping[str, Any]) -> ClusterInfo:
         applied_index=view.applied_index,
         cluster_time=view.cluster_time_ms / MS_PER_SECOND,
         raw=raw,
+        pause=parse_pause(raw),
     )
 
 

@@ -19,10 +19,12 @@ from coordinator.console.store_scene import (
     keep_in_gate,
     put_behind_proxy,
     serve,
+    start_pause,
 )
 from holdfast.cli.store_console import calls
 from holdfast.cli.store_console.access import LAUNCH_SECONDS, Access
 from holdfast.cli.store_console.naming import name_store
+from holdfast.runtime.clock import BootClock
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.transport import StoreTransport
 from kit.mysql import to_sqlalchemy_url
@@ -31,6 +33,7 @@ from kit.waiting import until
 SAID = {"operator": "ada", "reason": "it hangs"}
 POLLS = (
     ("console/status", {}),
+    ("console/pause", {}),
     ("locks/top", {}),
     ("locks/read", {"key": "k"}),
     ("locks/wait-chain", {"key": "k"}),
@@ -228,6 +231,20 @@ async def test_many_tabs_share_one_listing_until_a_change(address, monkeypatch):
         await console.call("locks/force-release", {"key": "k", "token": 1, **SAID})
         await console.call("locks/top")
         assert len(store.requests) == 3
+
+
+async def test_shared_answer_about_a_pause_counts_down_and_ends(address, monkeypatch):
+    await start_pause(address)
+    monkeypatch.setattr(calls, "REUSE_SECONDS", 600.0)
+    now = BootClock().now()
+    monkeypatch.setattr(BootClock, "now", lambda _: now)
+    async with serve(address) as console:
+        first = (await console.call("console/pause"))[1]["pause"]
+        now += 10
+        second = (await console.call("console/pause"))[1]["pause"]
+        assert second == first | {"left_ms": first["left_ms"] - 10_000}
+        now += 50
+        assert (await console.call("console/pause"))[1] == {"pause": None}
 
 
 async def test_calls_behind_a_slow_one_are_bounded_and_a_change_among_them_is_never_sent(

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sqlite3
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
 import pytest
+import redis
 from aiohttp import web
 from sqlalchemy import make_url
 
@@ -18,7 +20,9 @@ from holdfast.cli.store_console.calls import StoreCalls
 from holdfast.cli.store_console.routes import create_app
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.redis.functions import PREFIX
 from kit.proxy import Proxy
+from kit.raw import Raw
 from kit.waiting import until
 
 if TYPE_CHECKING:
@@ -49,6 +53,20 @@ def find_address(request: pytest.FixtureRequest, store: str) -> str:
     if store == "sqlite":
         return f"sqlite:///{request.getfixturevalue('tmp_path') / 'locks.db'}"
     return request.getfixturevalue(f"{store}_url")
+
+
+async def start_pause(address: str) -> None:
+    """Leave a sign of a loss in a SQLite or Redis store, and let a client find it, whose lease makes the pause last 60 s."""
+    async with holdfast.connect(address) as client:
+        raw = Raw(client)
+        session = await raw.session(ttl=60.0)
+        if address.startswith("redis"):
+            with redis.Redis.from_url(address) as server:
+                server.hset(f"{PREFIX}pause", "run", "another")
+        else:
+            with contextlib.closing(sqlite3.connect(address.removeprefix("sqlite:///"))) as file:
+                file.execute("DROP TABLE holdfast_queue")
+        assert "grants no lock" in (await raw.acquire(session, "any")).body["detail"]
 
 
 @contextlib.asynccontextmanager

@@ -22,8 +22,9 @@ from coordinator.console.store_scene import (
     keep_in_gate,
     put_behind_proxy,
     serve,
+    start_pause,
 )
-from holdfast.cli.store_console import routes
+from holdfast.cli.store_console import calls, routes
 
 if TYPE_CHECKING:
     from playwright.async_api import Locator, Page
@@ -298,3 +299,50 @@ async def test_verification_banner_names_a_command_with_the_address(store, addre
             "holdfast verification end --endpoints"
         )
         await check_sentences(page, store)
+
+
+@pytest.mark.parametrize("store", ["sqlite"])
+async def test_pause_is_shown_on_every_screen_until_it_is_ended(store, address, page, monkeypatch):
+    monkeypatch.setattr(calls, "REUSE_SECONDS", 0.0)
+    await start_pause(address)
+    banner = page.locator(".notice", has_text="Grants are paused")
+    async with Workers(address) as workers, serve(address) as console:
+        await page.clock.install()
+        await page.goto(console.link())
+        for route, text in (
+            ("locks", "The store shows no lock here"),
+            ("closed", "Closed keys"),
+            ("lock/k", "The store shows no holder, but grants are paused."),
+        ):
+            await page.evaluate("(route) => { location.hash = `#/${route}`; }", route)
+            await expect(page.locator("main")).to_contain_text(text)
+            await expect(banner).to_contain_text(
+                re.compile(r"\d+ s\. The store may have lost .*table")
+            )
+        await check_sentences(page, store)
+
+        await (await workers.connect("operator")).end_verification(reason="a test", operator="ada")
+        await page.clock.fast_forward(4000)
+        await expect(banner).to_have_count(0)
+        await expect(page.locator(".verdict")).to_contain_text("Free.")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("store", [REDIS])
+async def test_pause_counts_down_and_disappears_without_a_further_answer(store, address, page):
+    banner = page.locator(".notice", has_text="Grants are paused")
+    async with serve(address) as console:
+        pause = {"left_ms": 4000, "reason": HOSTILE, "is_after_loss": False}
+        await page.route("**/console/pause", lambda route: None)
+        await page.route(
+            "**/console/pause", lambda route: route.fulfill(json={"pause": pause}), times=1
+        )
+        await page.clock.install(time=0)
+        await page.clock.pause_at(3600)
+        await page.goto(console.link())
+        await expect(banner).to_contain_text(f"another 4 s. {HOSTILE}. If it had locks before")
+        await check_sentences(page, store)
+        await page.clock.run_for(3000)
+        await expect(banner).to_contain_text("another 1 s")
+        await page.clock.run_for(1000)
+        await expect(banner).to_have_count(0)

@@ -1,4 +1,4 @@
-"""The `holdfast doctor` command, which runs read-only health checks on a cluster or a SQL store."""
+"""The `holdfast doctor` command, which runs read-only health checks on a cluster, a SQL store or Redis."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from holdfast.cli.layout import print_advice, print_wrapped
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json
 from holdfast.cli.records import periods
-from holdfast.health import diagnosis, doubts, reconcilers
+from holdfast.health import diagnosis, doubts, grant_pause, reconcilers
 from holdfast.health.cluster_poll import (
     ClusterPoll,
     find_best_informed,
@@ -42,6 +42,7 @@ from holdfast.health.mixed_clusters import find_mixed_clusters
 from holdfast.health.stalled_nodes import explain_stalls
 from holdfast.protocol.cluster.advice import advise_on_wrong_http_address
 from holdfast.protocol.cluster.node_report import ReconcilerSummary
+from holdfast.results.locks import GrantPause
 from holdfast.results.reports import view_of
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.wall_clock import wall_time_ms
@@ -66,6 +67,7 @@ class _Diagnosis(NamedTuple):
     open_keys: doubts.Doubts | None = None
     verified: list[holdfast.VerificationPeriod] | None = None
     reconciling: ReconcilerSummary | None = None
+    pause: GrantPause | None = None
 
 
 @click.command(short_help="Check the cluster's health and suggest remedies.")
@@ -91,7 +93,8 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
     differing settings, keys in doubt, reconcilers, backups, verification periods, and every limit that is 80 % used.
     If the endpoints lead to different clusters, it reports only that.
 
-    For a SQL store, they cover reachability, keys in doubt, reconcilers and verification periods.
+    For a SQL or Redis store, they cover reachability and a pause of its grants. For a SQL store, they also cover keys in doubt,
+    reconcilers and verification periods.
 
     \b
     Exit codes:
@@ -99,8 +102,8 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
       1   a critical problem was found, the credential was refused, or TLS failed
       69  no node responded
     """
-    is_store = find_store_kind(endpoints) in SQL_STORES
-    findings, open_keys, verified, reconciling = run_coroutine_or_exit(
+    is_store = find_store_kind(endpoints) is not None
+    findings, open_keys, verified, reconciling, pause = run_coroutine_or_exit(
         _diagnose_store(endpoints) if is_store else _poll_and_diagnose(endpoints, seconds)
     )
     if data_dir is not None:
@@ -113,6 +116,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
                 "doubts": open_keys and open_keys.to_json(),
                 "periods": verified and [periods.period_to_json(each) for each in verified],
                 "reconcilers": reconciling and reconcilers.summary_to_json(reconciling),
+                "pause": grant_pause.pause_to_json(pause),
             }
         )
     else:
@@ -137,22 +141,30 @@ def _print_finding(finding: Finding, keys: Sequence[str] = ()) -> None:
 async def _diagnose_store(endpoints: str) -> _Diagnosis:
     async with connect(endpoints) as client:
         try:
-            await client.status()
+            pause = (await client.status()).pause
         except holdfast.Unreachable as error:
             advice = "check --endpoints and that the database is running"
             return _Diagnosis([Finding("answers", "bad", (), str(error), advice)])
-        open_keys = await doubts.read_store_doubts(client)
-        findings, verified = await periods.check_periods(client)
-        of_reconcilers, reconciling = await reconcilers.check_store(client)
-    findings.insert(0, Finding("answers", "ok", (), "the store responded"))
+        has_records = find_store_kind(endpoints) in SQL_STORES
+        found = await _diagnose_sql_store(client, endpoints) if has_records else _Diagnosis([])
+    findings = [Finding("answers", "ok", (), "the store responded")]
+    if pause is not None:
+        findings.append(grant_pause.build_finding(pause))
+    findings = diagnosis.sort_by_severity(findings + found.findings)
+    return found._replace(findings=findings, pause=pause)
+
+
+async def _diagnose_sql_store(client: holdfast.AsyncClient, endpoints: str) -> _Diagnosis:
+    open_keys = await doubts.read_store_doubts(client)
+    findings, verified = await periods.check_periods(client)
+    of_reconcilers, reconciling = await reconcilers.check_store(client)
     if (store := probe_store(endpoints)) and "holdfast_origin" in store.found:
         seen = "the procedure holdfast_origin of release 0.3.0 can break `mysqldump --routines`, restores and DROP USER"
         advice = "no supported release uses it, so run: DROP PROCEDURE holdfast_origin"
         findings.append(Finding("procedure", "warning", (), seen, advice))
     if open_keys is not None:
         findings.append(doubts.build_finding(open_keys, reconciling))
-    findings = diagnosis.sort_by_severity(findings + of_reconcilers)
-    return _Diagnosis(findings, open_keys, verified, reconciling)
+    return _Diagnosis(findings + of_reconcilers, open_keys, verified, reconciling)
 
 
 async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:

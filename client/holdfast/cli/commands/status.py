@@ -30,7 +30,7 @@ from holdfast.cli.output import (
     print_line,
     print_warning,
 )
-from holdfast.health import denials, doubts
+from holdfast.health import denials, doubts, grant_pause
 from holdfast.health.availability import EMPTY_NODES_ADVICE
 from holdfast.health.cluster_poll import collect_reports
 from holdfast.health.finding import Finding
@@ -53,7 +53,8 @@ from holdfast.stores.address import parse_store_address
 def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_json: bool) -> None:
     """Show the cluster's leader, each node's state and log position, and the keys in doubt.
 
-    For a SQL or Redis store, show whether it responds. In JSON, such a store appears as a cluster of one node.
+    For a SQL or Redis store, show whether it responds, and whether its grants are paused; a pause does not change the exit code.
+    In JSON, such a store appears as a cluster of one node.
 
     \b
     Exit codes:
@@ -172,6 +173,7 @@ def _status_json(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> dict[
     return {
         "leader": best.leader if best else None,
         "term": best.term if best else None,
+        "pause": grant_pause.pause_to_json(best.pause if best else None),
         "endpoints": {
             url: view.raw
             if isinstance(view, holdfast.ClusterInfo)
@@ -205,10 +207,14 @@ def _print_status(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> None
 
 
 def _print_store_status(views: StatusByUrl) -> None:
-    """Print that a SQL or Redis store responds, if it does. It has no leader, term or log, although its response names them."""
+    """Print that a SQL or Redis store responds, and its pause. It has no leader, term or log, although its response names them."""
     for url, view in views.items():
         if isinstance(view, holdfast.ClusterInfo):
             print_line(f"{url}: the store responds")
+            if view.pause is not None:
+                finding = grant_pause.build_finding(view.pause)
+                print_wrapped(finding.seen)
+                print_advice(finding.advice)
 
 
 def _print_errors(views: StatusByUrl) -> None:

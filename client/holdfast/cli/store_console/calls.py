@@ -19,6 +19,8 @@ from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.problems import Problem
+from holdfast.protocol.requests import StatusBody
+from holdfast.results.parsing import parse_pause
 from holdfast.stores.address import create_store_transport
 from holdfast.stores.base import Refusal
 from holdfast.stores.capabilities import SQL_STORES
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from holdfast.cli.store_console.existence import ExistenceCheck
     from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
+    from holdfast.results.locks import GrantPause
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
 
@@ -93,6 +96,16 @@ class StoreCalls:
             if may_reuse:
                 self._recent[request] = self._clock.now() + REUSE_SECONDS, answer
             return answer
+
+    async def read_pause(self) -> GrantPause | None:
+        """Return the running pause. Its remaining time counts from now, even if the answer is reused. Raises as `read` does."""
+        request = StatusBody()
+        pause = parse_pause(await self.read(request))
+        if pause is None:
+            return None
+        answered_at = self._recent[request][0] - REUSE_SECONDS
+        remaining = pause.remaining - (self._clock.now() - answered_at)
+        return replace(pause, remaining=remaining) if remaining > 0 else None
 
     async def change(self, request: Request) -> Mapping[str, Any]:
         """Try a change once, and return the store's answer.

@@ -16,7 +16,7 @@ from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, StatusBody
 from holdfast.runtime.logs import log
-from holdfast.wire import API_PREFIX, LIST_LIMIT_MAX, Code
+from holdfast.wire import API_PREFIX, LIST_LIMIT_MAX, MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -67,6 +67,7 @@ class _Api:
         self._handlers: dict[str, Callable[[web.Request], Awaitable[object]]] = {
             "console/enter": self._reveal_token,
             "console/status": self._read_status,
+            "console/pause": self._read_pause,
             "locks/read": self._read_locks,
             "locks/top": self._rank_locks,
             "locks/wait-chain": self._trace_chain,
@@ -121,6 +122,13 @@ class _Api:
         periods = msgspec.convert(await self._store.read(ListPeriodsBody()), views.PeriodsView)
         locks = {"in_doubt": len(doubts.closed), "has_more": doubts.next is not None}
         return {"name": self._store.name, "locks": locks, "periods": periods.periods}
+
+    async def _read_pause(self, request: web.Request) -> dict[str, object]:
+        if (pause := await self._store.read_pause()) is None:
+            return {"pause": None}
+        left_ms = round(pause.remaining * MS_PER_SECOND)
+        view = {"left_ms": left_ms, "reason": pause.reason, "is_after_loss": pause.is_after_loss}
+        return {"pause": view}
 
     async def _read_locks(self, request: web.Request) -> Mapping[str, Any]:
         body = await _decode(request, bodies.ReadLocksBody)

@@ -1,4 +1,4 @@
-// Estimates whether a holder is alive from its last lease renewal. Clients renew after a third of the TTL.
+// Estimates whether a holder is alive from its last lease renewal. Clients renew after a third of the TTL, or sooner.
 const OVERDUE_FRACTION = 0.5; // fraction of the TTL after which a renewal is overdue
 const RECENT_RENEWAL_MS = 30_000; // a holder with a long lease counts as alive only if it renewed this recently
 

@@ -37,6 +37,13 @@ export function describeStaleLock({ holders: [holder] }) {
   };
 }
 
+// Describe a lock without a holder while the store's grants are paused.
+export const describePausedLock = () => ({
+  tone: "wait",
+  headline: "The store shows no holder, but grants are paused.",
+  advice: ["If a worker still holds this lock, it appears here after that worker's next renewal. Waiters get their turn after the pause."],
+});
+
 function describeClosed(closed, lock, passed) {
   const left = closed.remaining_ms === null ? null : duration(closed.remaining_ms - passed);
   if (closed.payment) {
