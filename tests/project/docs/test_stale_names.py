@@ -25,6 +25,7 @@ ALLOWED = {
     "PgBouncer": "connect_query ignore_startup_parameters query_timeout",
     "Alembic": "autogenerate_plugins env.py include_schemas",
     "other lock services": "ETCD_LOCK_REV NewMutex add_listener max_leases",
+    "Redis": "master_replid",
     "Redis clients": "DisableCache LockNotOwnedError PUB_SUB_LOCK",
     "Redisson": "RFairLock RFencedLock RReadWriteLock RSemaphore",
     "payment providers": "api_request_key order_id reference_id PaypalServersdkClient",
