@@ -14,17 +14,30 @@ import pytest
 import redis
 from redis.crc import key_slot
 
-from holdfast.stores.redis.functions import PREFIX
+from holdfast.stores.redis.functions import PAUSE_ROW, PREFIX
+from holdfast.stores.redis.pauses import FIRST_GRANT_SECONDS
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.servers.redis import RedisServer, ValkeyServer
 from holdfast_jepsen.servers.redis_cluster import run_cluster_command, run_redis_cluster
 from kit.requirements import cannot_run
+from kit.waiting import block_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 GIVEN: Final = "HOLDFAST_TEST_REDIS"
 SLOT: Final = key_slot(PREFIX.encode())
+
+
+def wait_until_granting(server: RedisServer) -> None:
+    """Wait until a new server is old enough to grant locks at once, even while it is empty."""
+    with server.client() as client:
+        block_until(lambda: client.info("server")["uptime_in_seconds"] >= FIRST_GRANT_SECONDS)
+
+
+def end_pause(server: redis.Redis) -> None:
+    """End the pause in which the store grants nothing."""
+    server.hset(PREFIX + PAUSE_ROW, "ends", server.time()[0] * 1000)
 
 
 @pytest.fixture(scope="session")
@@ -35,6 +48,7 @@ def redis_server() -> Iterator[RedisServer]:
             server = stack.enter_context(RedisServer())
         except (CannotStart, OSError) as error:
             cannot_run("redis", str(error))
+        wait_until_granting(server)
         yield server
 
 
@@ -46,6 +60,7 @@ def valkey_server() -> Iterator[ValkeyServer]:
             server = stack.enter_context(ValkeyServer())
         except (CannotStart, OSError) as error:
             cannot_run("valkey", str(error))
+        wait_until_granting(server)
         yield server
 
 
@@ -64,6 +79,7 @@ def redis_cluster(redis_server: RedisServer) -> Iterator[list[RedisServer]]:
             nodes = stack.enter_context(run_redis_cluster())
         except CannotStart as error:
             cannot_run("redis-cluster", str(error))
+        wait_until_granting(nodes[-1])
         yield nodes
 
 

@@ -144,6 +144,7 @@ class Admission:
         """The time at which a waiter with the default wait was last given its first turn."""
 
         # What `note_silence` needs to tell an outage from a few slow requests.
+        self._paused_since = self._paused_until = -math.inf
         self._answered_at = -math.inf
         self._failing_since = -math.inf
         self._failed_at = -math.inf
@@ -229,6 +230,16 @@ class Admission:
     def note_answer(self, now: float) -> None:
         """Record that the store has answered a request, so it is not silent."""
         self._answered_at = now
+
+    def note_pause(self, now: float, seconds: float) -> None:
+        """Record that the store has refused an acquire because it pauses its grants, for at least another `seconds`."""
+        if now > self._paused_until + self.timeout:
+            self._paused_since = now
+        self._paused_until = now + seconds
+
+    def measure_pause(self, since: float) -> float:
+        """Return the seconds after `since` for which the store is known to have been in its latest pause."""
+        return max(0.0, self._paused_until - max(self._paused_since, since))
 
     def note_silence(self, since: float, tried_at: float, now: float, cause: str) -> None:
         """Record that a request's tries from `since` to `tried_at` got no answer. If the store is down, fail queued calls.

@@ -17,6 +17,8 @@ A retry that waits at the store for a holder gets no response, so it passes its 
 
 A request that has no permit shortly before its deadline makes a last try without one. So it fails only if its own key is still
 crowded then, however many requests are ahead of it.
+
+The same goes for every acquire while a SQL or Redis store pauses its grants, because releases and results must pass then.
 """
 
 import asyncio
@@ -70,6 +72,8 @@ class CrowdedKeyBackoff:
         admission, state = self._admission, self._tries.state
         self._stop_permit_timer()
         admission.note_answer(self._clock.now())
+        if refusal.is_paused:
+            admission.note_pause(self._clock.now(), refusal.retry_after or 0.0)
         state.record_failure(refusal)
         while self._tries:  # nobody would read their responses, and the retry learns their outcome
             self._tries.cancel_oldest()

@@ -29,7 +29,9 @@ class RetryableFailure:
     """The delay that the node requested, if it stated one."""
     is_overloaded: bool = False
     is_key_crowded: bool = False
-    """Whether the refusal concerns only a key of this request (`crowded_keys.py`)."""
+    """Whether the refusal concerns only the keys of this request, in a store that answers all else (`crowded_keys.py`)."""
+    is_paused: bool = False
+    """Whether that is because a SQL or Redis store has paused its grants."""
     is_lasting: bool = False
     is_disk_full: bool = False
     unsent: NotSent | None = None
@@ -99,7 +101,7 @@ def classify_outcome(outcome: Response | FailedTry) -> Response | RetryableFailu
     message = f"{endpoint}: {code}: {body.detail}"
     if code in BUSY_CODES:
         after_ms = body.retry_after_ms
-        is_key_crowded = body.detail == CROWDED_KEY_DETAIL
+        is_key_crowded = body.paused or body.detail == CROWDED_KEY_DETAIL
         return RetryableFailure(
             endpoint,
             FailureKind.REFUSED,
@@ -107,6 +109,7 @@ def classify_outcome(outcome: Response | FailedTry) -> Response | RetryableFailu
             retry_after=None if after_ms is None else after_ms / wire.MS_PER_SECOND,
             is_overloaded=code == wire.Code.OVERLOADED and not is_key_crowded,
             is_key_crowded=is_key_crowded,
+            is_paused=body.paused,
             # A full or read-only store also changes nothing, but reports that a retry will not help.
             is_lasting=body.lasting,
             is_disk_full=body.limit == wire.DISK_LIMIT,

@@ -12,7 +12,7 @@ PostgreSQL also refuses to copy that database, as `--parallel` does. Django send
 on a new connection with the alias `NO_DB_ALIAS`. An execute wrapper on that connection closes the clients of a test database just
 before the statement that drops or copies it.
 
-A copy of a store looks like a restored backup, and would grant no lock for one lease. Nobody holds a lock in a copy for a worker of
+A copy of a store looks like a restored backup, and would pause its grants. Nobody holds a lock in a copy for a worker of
 the test run, so that worker ends the pause before its first call.
 
 Mistakes to avoid:

@@ -31,7 +31,7 @@ from dataclasses import replace
 from enum import StrEnum, auto
 from typing import Final
 
-from holdfast.connection.admission import CONTINUING, WANTS_HOLDER_SEAT
+from holdfast.connection.admission import CONTINUING, WANTS_HOLDER_SEAT, Admission
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.gate import Gate, Wakeup
 from holdfast.connection.line import LastRefusal, Line
@@ -116,12 +116,23 @@ class Deadline:
     A wait that the caller has chosen ends at a fixed time. The default wait of `once` and `payment` is *movable* until the waiter
     first waits at the store: it counts from the last movement of the client's queues, and begins again at the store. Otherwise
     a batch with several payments for each customer would fail as soon as it took longer than that wait.
+
+    Any wait gets back the time in which the store has paused its grants, so that the pause alone never makes a key look held.
     """
 
     def __init__(self, options: LockOptions, ends_at: float) -> None:
         self.ends_at: float = ends_at
         self.is_movable: bool = type(options) is AttemptOptions and options.has_default_wait
         self._seconds = options.wait_seconds
+        self._began_at = ends_at - self._seconds
+        self._returned_seconds = 0.0
+
+    def make_up_for_pause(self, admission: Admission) -> None:
+        """Lengthen the wait by its time in the store's pause, but at most by the client's `timeout`."""
+        seconds = min(admission.measure_pause(since=self._began_at), admission.timeout)
+        if seconds > self._returned_seconds:
+            self.ends_at += seconds - self._returned_seconds
+            self._returned_seconds = seconds
 
     def count_from(self, moved_at: float) -> None:
         """Let a movable wait last for its whole length from the time `moved_at`."""
@@ -208,6 +219,7 @@ class Waiter:
         has_waited = self._state is not State.ASKING
         true_at = self._clock.now() if has_waited else refusal.sent_at
         self._lines[-1].note_refusal(LastRefusal(self._keys, self._mode, true_at, refusal))
+        self.deadline.make_up_for_pause(self._admission)
         if true_at >= self.deadline.ends_at:
             raise self._build_timeout(refusal)
         self._turn_planner.note_refusal(refusal)
@@ -287,6 +299,7 @@ class Waiter:
         await self._admission.places.enter(CONTINUING, self.deadline.ends_at)
         self._move(Event.GOT_PLACE)
         self.placed_at = self._clock.now()
+        self.deadline.make_up_for_pause(self._admission)
         refusal = line.find_refusal(self._keys, self._mode, since=self.deadline.ends_at)
         if refusal is not None:
             raise self._build_timeout(refusal)

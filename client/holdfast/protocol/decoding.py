@@ -22,7 +22,7 @@ class MalformedResponseError(ValueError, TypeError, KeyError):
 class ReceivedProblem(ProblemBody, frozen=True):
     """An error response as a client reads it. Stores and proxies omit fields that a node always sends.
 
-    A store sets `lasting` if a retry will not help, as when its disk is full.
+    A store sets `lasting` if a retry will not help, as when its disk is full, and `paused` while it grants nothing after a loss.
     """
 
     type: str = ""
@@ -31,17 +31,20 @@ class ReceivedProblem(ProblemBody, frozen=True):
     detail: str = ""
     code: str = ""
     lasting: bool = False
+    paused: bool = False
 
 
-class ReceivedLease(RenewedView, frozen=True, omit_defaults=False):
+class ReceivedLease(RenewedView, frozen=True):
     """The response to opening or renewing a session. Only a renewal lists the tokens of force-released locks in `forced`.
 
-    `lost` has those of the locks that a SQL or Redis store has lost, and that could not be put back.
+    `lost` has those of the locks that a SQL or Redis store has lost, and that could not be put back. `returns` counts how often
+    such a store has had to put the session back.
     """
 
     forced: list[int] = msgspec.field(default_factory=list)
     format_level: int = UNSTATED_FORMAT_LEVEL
     lost: list[int] = msgspec.field(default_factory=list)
+    returns: int = 0
 
 
 class RawItems(msgspec.Struct, frozen=True):

@@ -99,7 +99,7 @@ class SessionProtocol(Protocol):
     def handle_lost_holds(self, tokens: Collection[int]) -> None:
         """Handle the tokens of the holds that the store has lost for good."""
 
-    def look_for_revivals(self) -> None:
+    def look_for_revivals(self, returns: int) -> None:
         """Start a search for holds and waits that the store has revived, if one is needed."""
 
 
@@ -274,7 +274,7 @@ class LeaseKeeper:
         self._session.on_cluster_id(renewed.cluster_id, response.sent_at)
         self._session.handle_forced_list(renewed.forced, response.sent_at)
         self._session.handle_lost_holds(renewed.lost)
-        self._session.look_for_revivals()
+        self._session.look_for_revivals(renewed.returns)
 
     def _record_renewal_failure(self, message: str) -> None:
         self.lease.renewals_failed += 1

@@ -17,8 +17,9 @@ was lost with the first one. So an attempt of `once` ends as it would with its l
 
 Why it is cheap, and delays no renewal:
 * A look is a task of its own, and starts only when a renewal has just succeeded. Its requests take places like a caller's.
-* A session does not survive a step back of more than a lease. So looks stop a lease after the last request has ended, and ask
-  only about recent holds. Otherwise SQL would read every key that the session has had.
+* A step back of more than a lease ends the session. So looks stop a lease after the last request has ended, and ask only about
+  recent holds. Otherwise SQL would read every key that the session has had. Only after an ended session was put back
+  (`stores/reclaiming.py`) do they ask about all.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
 type Claim = HoldClaim | WaitClaim
 
 PAUSE_FRACTION: Final = 1 / 4
-"""The shortest time between two looks, as a fraction of the TTL. Every regular renewal starts one, but not every extra renewal."""
+"""The shortest time between two looks, as a fraction of the TTL. The look after one that has found a claim need not wait."""
 REACH_FRACTION: Final = 5 / 4
 """How far back a look asks, as a fraction of the TTL. The excess covers grants that commit in another order than their tokens."""
 ERROR_NAME: Final = "StoreWentBack"
@@ -91,22 +92,26 @@ class RevivalSearch:
         """One for each recent look that was answered, and one from before the reach of a look."""
         self._suspects: set[Claim] = set()
         """The claims that the last look has listed, and the session did not track."""
-        self._ended_count = 0
+        self._ended_count = self._returns = 0
         self._revivable_until = -math.inf
         """The time after which the store can no longer revive any request that has ended so far."""
         self._next_look_at = -math.inf
         self._look: asyncio.Task[None] | None = None
         """The look that runs, or that was cancelled before it could finish."""
 
-    def look_if_needed(self, background: BackgroundTasks) -> None:
-        """Start a look in `background`, unless none is due or needed. Call this after each successful renewal."""
+    def look_if_needed(self, background: BackgroundTasks, returns: int = 0) -> None:
+        """Start a look in `background`, unless none is due or needed. Call this with the `returns` of each successful renewal."""
         now = self._requester.clock.now()
+        if returns != self._returns:
+            self._returns, self._revivable_until = returns, now + self._ttl
+            self._snapshots.append(_Snapshot(now, set(), 0))
+            self._next_look_at = -math.inf
         ended_count = self._ids.last_id - len(self._tracked)
         if ended_count != self._ended_count or self._suspects:
             self._ended_count = ended_count
             self._revivable_until = now + self._ttl
         is_needed = self._snapshots[-1].at < self._revivable_until
-        if is_needed and now >= self._next_look_at:
+        if is_needed and (self._suspects or now >= self._next_look_at):
             self._next_look_at = now + self._ttl * PAUSE_FRACTION
             self._ensure_look(background)
 

@@ -218,10 +218,10 @@ class Session:
         """Also renew the lease every `interval` seconds while the store responds (`lease_keeper.py`)."""
         self._keeper.start_extra_renewals(interval)
 
-    def look_for_revivals(self) -> None:
+    def look_for_revivals(self, returns: int) -> None:
         """If the store can go back, start a search for the holds and waits that it has revived (`revivals.py`)."""
         if self._revivals is not None and not self.ended.done():
-            self._revivals.look_if_needed(self._background)
+            self._revivals.look_if_needed(self._background, returns)
 
     def active_holds(self) -> list[ClientHold]:
         """Return the holds that are granted and have not ended."""

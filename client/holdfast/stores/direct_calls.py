@@ -80,9 +80,9 @@ class DirectCalls:
             self._granted.record_request(operation)
         outcome = self._run(operation, seconds)
         if isinstance(outcome, BaseException):
+            if self._granted is not None and isinstance(outcome, NotSent | Unsuitable | Refusal):
+                self._granted.record_no_effect(operation)
             if isinstance(outcome, NotSent | Unsuitable) or self._may_need_reclaim(outcome):
-                if self._granted is not None:
-                    self._granted.record_no_effect(operation)
                 return None
             if isinstance(outcome, Refusal | Problem):
                 return problem_response(outcome, sent_at, endpoint)

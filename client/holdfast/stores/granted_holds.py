@@ -2,7 +2,7 @@
 
 Invariants:
 * A hold counts as *ending* from before its release or result is SENT, so that a renewal that overtakes the release misses nothing.
-  It is forgotten when the store has answered, because that request itself may have to put it back.
+  It is forgotten only when the store no longer has it, because that request itself may have to put it back.
 * If a renewal finds holds missing, it asks `list_in_use` once more before it believes that.
 * A session is forgotten when it is closed, or some time after its lease has ended.
 * There is no mutex, because calling threads and their signal handlers use the copy. Each access to a dict is one atomic call.
@@ -47,7 +47,7 @@ class TrackedHold(msgspec.Struct, eq=False):
         marks: The latest mark of each kind that an attempt has sent, in their order.
         endings: The number of releases and results that were sent and may have acted.
         is_lost: Whether the hold could not be put back. It is never tried again.
-        restored_in: The token of the last pause in which the attempt's record was written anew.
+        restored_in: The token of the last pause after which the store was told all about the hold.
     """
 
     acquire: Acquire
@@ -72,7 +72,10 @@ class TrackedHold(msgspec.Struct, eq=False):
 
 
 class TrackedSession(msgspec.Struct, eq=False, weakref=True):
-    """A session as its client knows it. `ends_at` is the end of its lease on the client's clock, and `holds` are by token."""
+    """A session as its client knows it.
+
+    `ends_at` is the end of its lease on the client's clock, and `holds` are by token. `returns` counts the tries to put it back.
+    """
 
     id: str
     ttl_ms: int
@@ -80,6 +83,7 @@ class TrackedSession(msgspec.Struct, eq=False, weakref=True):
     ends_at: float
     holds: dict[int, TrackedHold] = {}
     newest_token: int = 0
+    returns: int = 0
 
 
 _all_sessions: Final = weakref.WeakValueDictionary[str, TrackedSession]()
@@ -117,7 +121,7 @@ class GrantedHolds:
                 self._sessions.pop(session, None)
 
     def record_no_effect(self, operation: Operation) -> None:
-        """Note that a try of `operation` has certainly had no effect, and that another follows at once."""
+        """Note that a try of `operation` has certainly had no effect, so that renewals go on verifying its hold."""
         match operation:
             case Release(session, token) | Complete(session, token):
                 if hold := self.find_hold(session, token):

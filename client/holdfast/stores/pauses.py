@@ -95,7 +95,7 @@ class Paused(Refusal):
     def __init__(self, pause: RunningPause, remedy: str = "") -> None:
         retry_after_ms = min(pause.left_ms, RETRY_AFTER_MS_MAX)
         detail = f"the store {pause.describe()}{remedy}"
-        super().__init__(Code.OVERLOADED, detail, retry_after_ms=retry_after_ms)
+        super().__init__(Code.OVERLOADED, detail, retry_after_ms=retry_after_ms, paused=True)
         self.pause = pause
 
 

@@ -97,6 +97,8 @@ class Reclaimer:
         try:
             if request is None:
                 raise refusal
+            if refusal.code in SESSION_GONE_CODES or refusal.extra.get("ended") == "expired":
+                request.session.returns += 1
             with suppress(_SessionLost):  # the repeat reports that in the call's own way
                 await self._reclaim(request)
             return await run()

@@ -14,16 +14,15 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 import msgspec
 
 from holdfast import wire
-from holdfast.connection.transport import NoResponse, Response
+from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
 from holdfast.protocol.claims import Claims, DropWaitBody, ListClaimsBody
-from holdfast.protocol.decoding import ReceivedLease
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, SessionAgesBody, StatusBody
-from holdfast.protocol.views import LockPage, LockState
+from holdfast.protocol.views import LockPage, LockState, RenewedView
 from holdfast.results.granted import GrantBody
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal, StoreAcquireRequest
@@ -226,12 +225,10 @@ class StoreTransport:
                 return await self._renew_session(operation, sent_at)
             self._store.granted.record_request(operation)
             try:
-                outcome = await self._run_operation(operation)
-            except Refusal as refusal:
-                repeat = partial(self._run_operation, operation)
-                outcome = await self._store.reclaimer.repeat_after_reclaim(
-                    operation, refusal, repeat
-                )
+                outcome = await self._run_with_reclaim(operation)
+            except Refusal, NotSent, Unsuitable:
+                self._store.granted.record_no_effect(operation)
+                raise
             self._store.granted.record_success(operation, outcome, sent_at)
             return build_outcome_body(call, outcome, is_attempt=is_attempt(operation))
         match request:
@@ -248,7 +245,14 @@ class StoreTransport:
                 return status if pause is None else {**status, "pause": pause}
         return cast("ResponseBody", await self._run_record_call(request))
 
-    async def _renew_session(self, operation: RenewSession, sent_at: float) -> ReceivedLease:
+    async def _run_with_reclaim(self, operation: Operation) -> outcomes.TableOutcome:
+        try:
+            return await self._run_operation(operation)
+        except Refusal as refusal:
+            repeat = partial(self._run_operation, operation)
+            return await self._store.reclaimer.repeat_after_reclaim(operation, refusal, repeat)
+
+    async def _renew_session(self, operation: RenewSession, sent_at: float) -> ResponseBody:
         store, session = self._store, operation.session
         renew = partial(store.renew_session, session)
         try:
@@ -257,9 +261,12 @@ class StoreTransport:
             renewal = await store.reclaimer.repeat_after_reclaim(operation, refusal, renew)
         lost = await store.reclaimer.put_back_missing(session, renewal)
         store.granted.record_renewal(session, sent_at + renewal.remaining_ms / wire.MS_PER_SECOND)
-        return ReceivedLease(
-            renewal.remaining_ms, list(renewal.forced), format_level=HIGHEST_LEVEL, lost=lost
-        )
+        tracked = store.granted.find_session(session)
+        view = RenewedView(renewal.remaining_ms, list(renewal.forced), None, HIGHEST_LEVEL)
+        returns = 0 if tracked is None else tracked.returns
+        if not (lost or returns):
+            return view
+        return {**msgspec.to_builtins(view), "lost": lost, "returns": returns}  # `ReceivedLease`
 
     async def _run_operation(self, operation: Operation) -> outcomes.TableOutcome:
         store = self._store

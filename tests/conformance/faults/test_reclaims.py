@@ -16,14 +16,14 @@ from sqlalchemy import NullPool, create_engine
 import holdfast
 from holdfast.connection.transport import NoResponse
 from holdfast.protocol.requests import RenewBody
-from holdfast.sessions import lease
+from holdfast.sessions import lease, revivals
 from holdfast.stores.base import not_held_refusal
 from holdfast.stores.pauses import Pause
-from holdfast.stores.redis.functions import PREFIX
+from holdfast.stores.redis.functions import PAUSE_ROW, PREFIX
 from holdfast.stores.sql.mysql import tables as mysql_tables
 from kit.mysql import to_sqlalchemy_url
 from kit.raw import Raw
-from kit.redis import shift_deadlines
+from kit.redis import end_pause, shift_deadlines
 from kit.waiting import until
 
 from ..shop import OPERATOR
@@ -64,7 +64,9 @@ class Outage:
 
     async def change_server(self):
         """Leave a sign of a loss that every client sees, and let a newcomer find it."""
-        self._act(lambda it: it.hset(f"{PREFIX}pause", "run", "other"), "DROP TABLE holdfast_queue")
+        self._act(
+            lambda it: it.hset(PREFIX + PAUSE_ROW, "run", "other"), "DROP TABLE holdfast_queue"
+        )
         newcomer = Raw(self._operator)
         refused = await newcomer.acquire(await newcomer.session(ttl=1.0), "conformance/any")
         assert "grants no lock for another" in refused.body["detail"]
@@ -84,7 +86,11 @@ class Outage:
 
     async def end_pause(self):
         self._ended.add((await self.read_pause())["token"])
-        self._act(lambda it: it.hset(f"{PREFIX}pause", "ends", it.time()[0] * 1000), "SELECT 1")
+        self._act(end_pause, "SELECT 1")
+
+    async def resume_pause(self):
+        self._ended.clear()
+        self._act(lambda it: it.hincrby(PREFIX + PAUSE_ROW, "ends", 30_000), "SELECT 1")
 
     async def list_tokens(self, key):
         return sorted(each.token for each in (await self._operator.read_lock(key)).holders)
@@ -261,6 +267,112 @@ async def test_reader_returns_after_a_later_reader_has_come_back_and_left(
     await second.release()
     await renew(first)
     assert (first.is_lost, await outage.list_tokens(key)) == (False, [first.token])
+
+
+async def test_reader_is_told_of_a_writer_that_has_ignored_the_pause(
+    outage, new_worker, address, key
+):
+    go_back = copy_store(address)
+    reader = await new_worker().shared(key).acquire()
+    go_back()
+    await outage.change_server()
+    await outage.end_pause()
+    async with new_worker().lock(key):
+        pass
+    await outage.resume_pause()
+    await renew(reader)
+    assert reader.is_lost
+
+
+async def test_new_reader_joins_only_a_group_that_a_live_member_has_confirmed(
+    outage, new_worker, address, key
+):
+    live = await new_worker().shared(f"{key}/live").acquire()
+    async with new_worker().shared(key):
+        go_back = copy_store(address)
+    async with new_worker().lock(key):
+        pass
+    go_back()
+    await outage.change_server()
+    await renew(live)
+    await outage.end_pause()
+    with pytest.raises(holdfast.NotAcquired):
+        await new_worker().shared(key).acquire()
+    async with new_worker().shared(f"{key}/live") as joined:
+        assert joined.fence == live.fence
+
+
+async def test_session_that_is_put_back_ends_a_hold_that_it_released_long_ago(
+    outage, new_worker, address, key, monkeypatch
+):
+    monkeypatch.setattr(revivals, "PAUSE_FRACTION", 0.0)
+    monkeypatch.setattr(revivals, "REACH_FRACTION", 1e-9)
+    worker = new_worker()
+    kept = await worker.lock(f"{key}/kept").acquire()
+    async with worker.lock(key):
+        go_back = copy_store(address)
+    search = kept._hold.session._revivals
+    for _ in range(3):
+        await renew(kept)
+        await until(lambda: search._look is None)
+    monkeypatch.setattr(revivals, "REACH_FRACTION", 1.0)
+    go_back()
+    outage.expire_sessions()
+    await outage.change_server()
+
+    async def is_ended():
+        await renew(kept)
+        return not await outage.list_tokens(key)
+
+    await until(is_ended)
+    assert not kept.is_lost
+
+
+async def test_callers_in_the_pause_delay_no_release(outage, new_worker, key):
+    worker = new_worker(timeout=60.0)
+    grant = await (lock := worker.lock(key)).acquire()
+    await outage.change_server()
+    admission = grant._hold.session.requester.admission
+    names = [f"{key}/{number}" for number in range(admission.capacity.places + 1)]
+    calls = asyncio.gather(*map(worker.acquire_lock, names))
+    await until(lambda: admission.measure_pause(since=0.0))
+    await lock.release()
+    assert await outage.list_tokens(key) == []
+    assert await outage.read_pause()
+    await outage.end_pause()
+    assert all(await calls)
+
+
+async def test_wait_that_ends_in_the_pause_goes_on_after_it(outage, new_worker, queue_is, key):
+    await (lock := new_worker().lock(key)).acquire()
+    worker = new_worker(timeout=60.0)
+    requester = (await worker.lock(f"{key}/other").acquire())._hold.session.requester
+    admission = requester.admission
+    await outage.change_server()
+    waiting = asyncio.ensure_future(worker.acquire_lock(key, wait=1.0))
+    await until(lambda: admission.measure_pause(since=0.0) > 1.6)
+    admission.note_pause(requester.clock.now(), 30.0)  # the test need not hurry afterwards
+    await outage.end_pause()
+    await queue_is(key, 1)
+    await lock.release()
+    assert await waiting
+
+
+async def test_hold_is_put_back_after_its_result_was_refused(
+    outage, new_worker, address, key, monkeypatch
+):
+    worker, go_back = new_worker(), copy_store(address)
+    grant = await worker.lock(key).acquire()
+
+    async def refuse(call):
+        raise holdfast.Unsuitable("nothing was recorded")
+
+    monkeypatch.setattr(worker._transport._store, "run_record_call", refuse)
+    with pytest.raises(holdfast.Unsuitable):
+        await grant.complete("done", retain=60)
+    go_back()
+    await renew(grant)
+    assert await outage.list_tokens(key) == [grant.token]
 
 
 async def test_waiter_whose_grant_was_lost_leaves_the_queue(

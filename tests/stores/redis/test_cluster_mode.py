@@ -14,7 +14,7 @@ from redis.crc import key_slot
 import holdfast
 from holdfast.blocking.loop_thread import LoopThread
 from holdfast.connection.transport import NotSent
-from holdfast.stores.redis.functions import PREFIX
+from holdfast.stores.redis.functions import PAUSE_ROW, PREFIX
 from holdfast.stores.redis.route import Route
 from holdfast_jepsen.raw_calls import raw_call
 from holdfast_jepsen.servers.redis_cluster import run_cluster_command
@@ -41,7 +41,10 @@ SUBSETS: dict[str, Callable[[str], bool]] = {
 
 @contextlib.contextmanager
 def hold_move(nodes: list[RedisServer], subset: str) -> Iterator[None]:
-    """Move a subset of the keys from the first node to the second, and finish the slot's move when the block ends."""
+    """Move a subset of the keys from the first node to the second, and finish the slot's move when the block ends.
+
+    The store is told of the new server in advance, which spares each test the pause that follows a move.
+    """
     source, target, third = nodes
     source_id, target_id = (run_cluster_command(each, "MYID") for each in (source, target))
 
@@ -54,6 +57,8 @@ def hold_move(nodes: list[RedisServer], subset: str) -> Iterator[None]:
     run_cluster_command(target, "SETSLOT", SLOT, "IMPORTING", source_id)
     run_cluster_command(source, "SETSLOT", SLOT, "MIGRATING", target_id)
     try:
+        with source.client() as old, target.client() as new:
+            old.hset(PREFIX + PAUSE_ROW, "run", new.info("server")["run_id"])
         migrate(subset)
         yield
     finally:

@@ -1,10 +1,10 @@
 """The Lua form of the pause after a loss (`stores/pauses.py`), and of putting holds back (`stores/reclaiming.py`).
 
-    what a script finds                                       the pause
-    the row `pause` names another run of the server           starts: a restart, a promoted replica, or another node of a cluster
-    no such row, on a server that has only just started       lasts until `FIRST_GRANT_SECONDS` after that start
-    no pause in this run, but the client has just seen another starts
-    the store lacks a live hold, or the token of one          starts
+    what a script finds                                    what follows
+    the stored run of the server is another one            a pause: Redis has restarted, or another server has taken over
+    no stored run, on a server that has just started       a short wait, until `FIRST_GRANT_SECONDS` after that start
+    no stored run, but the client has just seen another    a wait of that length from now
+    the store lacks a live hold, or the token of one       a pause
 
 An empty server looks like a first start. The short wait lets a live holder renew, and so prove the loss. On an older empty server,
 as after FLUSHALL, nothing but a live hold starts a pause. A user whose scripts may not call INFO has only the last line.
@@ -28,7 +28,7 @@ local function measure_left(ends)
 end
 -- Return the running pause, or nil.
 local function read_pause()
-  local ends, reason, token, late = unpack(call('HMGET', P .. 'pause', 'ends', 'reason', 'token', 'late'))
+  local ends, reason, token, late = unpack(call('HMGET', PAUSE, 'ends', 'reason', 'token', 'late'))
   local left = measure_left(ends)
   return left and {left_ms = left, reason = reason, token = token or '0', is_late = late == '1'}
 end
@@ -41,32 +41,31 @@ local function start_pause(reason, is_late, ttl, floor, owner)
   local running = read_pause()
   is_late = is_late and not (running and not running.is_late)
   local ends = now + math.max(math.min(length, $PAUSE_MS_MAX), running and running.left_ms or 0)
-  call('HSET', P .. 'pause', 'ends', text(ends), 'reason', reason, 'token', (next_fence(floor or 0)),
+  call('HSET', PAUSE, 'ends', text(ends), 'reason', reason, 'token', (next_fence(floor or 0)),
     'late', is_late and '1' or '', 'owner', owner or '')
 end
 -- Compare the server with the one that the store remembers, and with the run that the client has `seen`. Return the id of this
 -- run, and whether a pause is running.
 local function check_server(ttl, seen)
-  local stored, ends, token = unpack(call('HMGET', P .. 'pause', 'run', 'ends', 'token'))
+  local stored, ends, token = unpack(call('HMGET', PAUSE, 'run', 'ends', 'token'))
   local info = redis.pcall('INFO', 'server')
   local at = type(info) == 'string' and info:find('run_id:', 1, true)
   local run = at and info:match('^%w+', at + 7)
-  local has_seen_other = seen and seen ~= '' and seen ~= run and not token
-  if not run or (run == stored and not has_seen_other) then return run or '', measure_left(ends) ~= nil end
-  call('HSET', P .. 'pause', 'run', run)
-  local first_grant = (time[1] - (tonumber(info:match('uptime_in_seconds:(%d+)')) or math.huge) + $FIRST_GRANT_SECONDS) * 1000
-  if stored and stored ~= run then
+  if not run or run == stored then return run or '', measure_left(ends) ~= nil end
+  call('HSET', PAUSE, 'run', run)
+  if stored then
     start_pause('Redis was restarted, or another server has taken over', false, ttl)
-  elseif has_seen_other then
-    start_pause('Redis was restarted or replaced, and has lost its data', first_grant <= now, ttl)
-  elseif first_grant > now and not token then
-    call('HSET', P .. 'pause', 'ends', text(first_grant), 'reason', 'Redis has only just started, and is empty')
+  elseif not token then
+    local started = time[1] - (tonumber(info:match('uptime_in_seconds:(%d+)')) or math.huge)
+    local first_grant = (started + $FIRST_GRANT_SECONDS) * 1000
+    if first_grant <= now and (seen or '') ~= '' and seen ~= run then first_grant = now + $FIRST_GRANT_SECONDS * 1000 end
+    if first_grant > now then call('HSET', PAUSE, 'ends', text(first_grant), 'reason', 'Redis is new, and empty') end
   end
   return run, read_pause() ~= nil
 end
 -- Start a pause because the store lacks the hold `token` of `owner`, unless the last pause covers that. See `Pause.covers`.
 local function report_missing_hold(token, owner, ttl)
-  local ends, last_token, last_owner = unpack(call('HMGET', P .. 'pause', 'ends', 'token', 'owner'))
+  local ends, last_token, last_owner = unpack(call('HMGET', PAUSE, 'ends', 'token', 'owner'))
   local is_same_owner = owner ~= '' and owner == last_owner and now < ends + $SAME_OWNER_MS
   if last_token and (token <= tonumber(last_token) or measure_left(ends) or is_same_owner) then return end
   start_pause('$MISSING_HOLD_REASON', true, ttl, token, owner)
@@ -123,19 +122,20 @@ local function is_own_group(found, hold, i)
   if not (hold.fences and found.group and found.limit == hold.limit) then return false end
   return hold.limit ~= '' or sharing().fence_of(found.group) == hold.fences[i]
 end
+local function predates_loss(token) return token < tonumber(pause.token) and not pause.is_late end
 -- Return whether a hold may have its `i`th key again, which shows no later holder then.
 local function may_return(hold, i)
   local token = tonumber(hold.token)
   local found, row = holder(hold.keys[i])
   if found and found.group then
-    local is_newest = (tonumber(call('ZRANGE', P .. 'r:' .. found.group, -1, -1)[1]) or 0) <= token
-    local has_room = sharing().can_join(found, hold.limit) or not pause.is_late
-    return is_newest or (is_own_group(found, hold, i) and has_room)
+    local newest = tonumber(call('ZRANGE', P .. 'r:' .. found.group, -1, -1)[1]) or 0
+    local has_room = sharing().can_join(found, hold.limit) or predates_loss(newest)
+    return newest <= token or (is_own_group(found, hold, i) and has_room)
   end
   local last = tonumber(row.token) or 0
   if last == token then return row.ended == '' or row.ended == 'expired' end
   -- A later member of a shared hold's group may have ended.
-  return last < token or (hold.fences ~= nil and not found and not pause.is_late)
+  return last < token or (hold.fences ~= nil and not found and predates_loss(last) and (row.session or ''):sub(1, 1) == '!')
 end
 local function put_back(hold)
   local share, since = {keys = hold.keys, groups = {}}, text(now - hold.held_ms)
@@ -173,6 +173,7 @@ for _, hold in ipairs(holds) do
     for i = 1, #hold.keys do may_keep = may_keep and may_return(hold, i) end
     if may_keep then put_back(hold) else lost[#lost + 1] = hold.token end
   end
+  if hold.fences then sharing().confirm_groups(sid, hold.token) end
 end
 return cjson.encode({lost = lost})
 """
@@ -180,6 +181,6 @@ return cjson.encode({lost = lost})
 RECLAIM: Final = _RESTORE_SESSION + _RESTORE_HOLDS
 
 STATUS: Final = """
-check_server()
+if call('EXISTS', PAUSE) == 1 then check_server() end  -- an operator's look creates nothing
 return cjson.encode({now = now, pause = read_pause()})
 """

@@ -1,6 +1,8 @@
 """The steps by which one client of a SQL store puts back what the database has lost. `calls/reclaims.py` has their transactions.
 
-Invariant: after a loss, no call about an attempt runs before its record was written anew (`rows/restored_attempts.py`).
+After each pause, two kinds of holds are put back even if the database still has them:
+* An attempt, before any call about it runs, because its record may lack its marks (`rows/restored_attempts.py`).
+* A reader, at its next renewal, which confirms its group (`rows/groups.py`).
 """
 
 from __future__ import annotations
@@ -59,10 +61,10 @@ class Recovery:
             hold.restored_in = pause_token
         return lost
 
-    def list_stale_attempts(self, connection: Connection, session: str) -> list[int]:
-        """Return the tokens of a session's attempts whose records may lack what they have reported."""
+    def list_stale_holds(self, connection: Connection, session: str) -> list[int]:
+        """Return the tokens of a session's attempts and readers that have not been put back since the latest pause."""
         in_use = self._granted.list_in_use(session)
-        if any(each.marks for each in in_use):
+        if any(each.marks or _is_reader(each) for each in in_use):
             require_checked_store(connection)
         return [each.granted.token for each in in_use if _is_stale(connection, each)]
 
@@ -76,15 +78,26 @@ class Recovery:
             hold = self._granted.find_hold(session, call.token)
             if hold and hold.marks and isinstance(call, Release):
                 require_checked_store(connection)  # its marks decide what the release leaves
-            if hold and _is_stale(connection, hold) and self._granted.find_live_holder(session):
+            is_attempt = hold is not None and hold.acquire.terms.attempt is not None
+            if (
+                hold
+                and is_attempt
+                and _is_stale(connection, hold)
+                and self._granted.find_live_holder(session)
+            ):
                 raise not_held_refusal(None)
             return work(connection, *args)
 
         return checked
 
 
+def _is_reader(hold: TrackedHold) -> bool:
+    return hold.granted.mode == "shared" and hold.granted.limit is None
+
+
 def _is_stale(connection: Connection, hold: TrackedHold) -> bool:
     pause = get_checked_pause(connection)
-    if pause is None or hold.acquire.terms.attempt is None or hold.is_lost:
+    if pause is None or hold.is_lost or hold.restored_in == pause.token:
         return False
-    return hold.granted.token < pause.token != hold.restored_in
+    must_report = hold.acquire.terms.attempt is not None or _is_reader(hold)
+    return must_report and hold.granted.token < pause.token

@@ -141,7 +141,7 @@ class SqlStore(Store):
             granted = self.granted.keys_by_token(session)
             missing = session_calls.find_lost_holds(connection, session, granted)
             forced = forces.find_forced_tokens(connection, session, missing)
-            missing.update(self._recovery.list_stale_attempts(connection, session))
+            missing.update(self._recovery.list_stale_holds(connection, session))
             return session_calls.renew_session(connection, session), forced, missing - forced
 
         renewal, forced, missing = self._transact(work)

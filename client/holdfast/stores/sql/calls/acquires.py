@@ -168,7 +168,11 @@ def acquire(
             raise pause_rows.build_refusal(pause)
     if refusal is not None:
         return _save_refusal(connection, request, number, refusal)
-    closed_groups = [each for each in keys.groups.values() if not each.accepts(request)]
+    closed_groups = [
+        each
+        for each in keys.groups.values()
+        if not each.accepts(request) or each.may_have_ended(checked)
+    ]
     blockers = _Blockers(keys.holders, closed_groups, list(reads.waiters))
     may_pass = number is None and _may_pass_waiters(connection, request, keys, blockers)
     if may_pass or not any(blockers):

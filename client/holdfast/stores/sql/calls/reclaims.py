@@ -138,6 +138,9 @@ def restore_holds(connection: Connection, reclaim: Reclaim, client_now: float) -
             restored_attempts.restore_attempt(connection, hold, attempt, owner, record, granted_ms)
         details = HoldDetails(granted.token, granted_ms, request.context)
         _occupy_keys(connection, batch, hold, absent, owner, details)
+        if granted.mode == "shared" and (checked := pause_rows.get_checked_pause(connection)):
+            members = shares.list_memberships(connection, session.id, granted.token)
+            groups.confirm_groups(connection, [each.group_id for each in members], checked.token)
     return lost
 
 
@@ -159,9 +162,9 @@ def _may_return(batch: _Batch, hold: TrackedHold, key: str) -> bool:
     if pause is None or (record and record.closure and record.closure.token > token):
         return False
     if (group := batch.keys.groups.get(key)) is not None:
-        is_newest = all(each.last_token < token for each in group.leases)
-        has_room = granted.limit is None or group.size < granted.limit or not pause.is_late
-        return is_newest or (_is_own_group(group, hold) and has_room)
+        newest = max(each.last_token for each in group.leases)
+        has_room = granted.limit is None or group.size < granted.limit or _predates(newest, pause)
+        return newest < token or (_is_own_group(group, hold) and has_room)
     if key not in batch.keys.free:
         return bool(batch.rows[key].token <= token)
     last = batch.keys.free[key]
@@ -169,7 +172,12 @@ def _may_return(batch: _Batch, hold: TrackedHold, key: str) -> bool:
         return True
     if last.token == token:
         return last.ended == "expired" and not last.resolved
-    return granted.mode == "shared" and not pause.is_late  # a later member of its group has ended
+    return granted.mode == "shared" and _predates(last.token, pause)  # a later member of its group
+
+
+def _predates(token: int, pause: Pause) -> bool:
+    """Return whether the hold `token` was certainly granted before the loss that has started `pause`."""
+    return token < pause.token and not pause.is_late
 
 
 def _is_own_group(group: groups.Group, hold: TrackedHold) -> bool:

@@ -15,6 +15,8 @@ Invariants:
       time 1   a renewal extends the member's lease to time 11, and does not see the new membership
       time 10  a writer that sees no members takes the key, while the reader still relies on it
 
+* After a loss of data, a group of readers accepts no new one until a live member has *confirmed* it. It may have ended long ago,
+  and its fence would then be below that of a writer whom the store has forgotten.
 * Sessions of groups are locked after those of members, in the order of their ids. A transaction reads nothing after that, so a
   pipeline sends these statements with the commit, and a paused client cannot block the renewals of other members.
 """
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Row
 
     from holdfast.stores.base import StoreAcquireRequest
+    from holdfast.stores.pauses import Pause
     from holdfast.table.outcomes import Ended
 
 
@@ -66,12 +69,13 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """The group that holds `key`. `id` is that of its session."""
+    """The group that holds `key`. `id` is that of its session, and `confirmed_in` the token of the pause of its confirmation."""
 
     key: str
     id: str
     details: HoldDetails
     leases: Sequence[Lease]
+    confirmed_in: int = -1
 
     @property
     def size(self) -> int:
@@ -90,6 +94,12 @@ class Group:
             return False
         return limit is None or self.size < limit
 
+    def may_have_ended(self, pause: Pause | None) -> bool:
+        """Return whether this is a group of readers from before `pause` that no member has confirmed since."""
+        if pause is None or self.details.limit is not None:
+            return False
+        return max(self.details.token, self.confirmed_in) < pause.token
+
     def without(self, lost: Sequence[Lease]) -> Group:
         """Return the group without the members of `lost`. The last of them to end becomes the key's previous hold."""
         if not lost:
@@ -97,7 +107,8 @@ class Group:
         last = max(lost, key=lambda each: (each.deadline_ms, each.session))
         previous = Previous(last.last_token, last.ended or "expired")
         remaining = list(set(self.leases) - set(lost))
-        return Group(self.key, self.id, replace(self.details, previous=previous), remaining)
+        details = replace(self.details, previous=previous)
+        return Group(self.key, self.id, details, remaining, self.confirmed_in)
 
 
 _IS_THE_GROUP: Final = sessions.c.id == bindparam("a_group")
@@ -107,6 +118,7 @@ _READ_HOLD: Final = select(
     locks.c.hold_details,
     shares.select_of_session(sessions.c.id, locks.c.session),
     shares.select_of_session(sessions.c.ended, locks.c.session),
+    shares.select_of_session(sessions.c.settled, locks.c.session),
 ).where(locks.c.key == bindparam("a_key"))
 _MEMBERS_SESSION: Final = unindexed(tables.shares.c.session)
 _MEMBERS_BY_SESSION: Final = (
@@ -133,6 +145,8 @@ _RAISE_DEADLINE: Final = (
     .where(_IS_THE_GROUP, sessions.c.ended.is_(None), sessions.c.deadline_ms < _LEASE_END)
     .values(deadline_ms=_LEASE_END)
 )
+# A group makes no requests, so its column `settled` is free.
+_CONFIRM: Final = update(sessions).where(_IS_THE_GROUP).values(settled=bindparam("a_token"))
 _DELETE_SESSION: Final = delete(sessions).where(_IS_THE_GROUP)
 _RELEASE_KEY: Final = (
     update(locks)
@@ -169,7 +183,7 @@ def read_groups(connection: Connection, rows: Iterable[Row[Any]]) -> dict[str, G
         is_open = hold.id is not None and hold.ended is None
         leases = [_decode_lease(each, is_group_open=is_open) for each in lease_rows]
         if details is not None and leases:
-            found[row.key] = Group(row.key, row.session, details, leases)
+            found[row.key] = Group(row.key, row.session, details, leases, hold.settled or -1)
     return found
 
 
@@ -246,6 +260,12 @@ def raise_deadlines(connection: Connection, group_ids: Iterable[str], lease_ms: 
     """Make groups last for at least `lease_ms` from now, unless they have ended. The member's session must be locked."""
     for group_id in sorted(group_ids):
         send(connection, _RAISE_DEADLINE, {"a_group": group_id, "a_lease_ms": lease_ms})
+
+
+def confirm_groups(connection: Connection, group_ids: Iterable[str], pause_token: int) -> None:
+    """Record that the groups have had a live member since the pause `pause_token`. The member's session must be locked."""
+    for group_id in sorted(group_ids):
+        send(connection, _CONFIRM, {"a_group": group_id, "a_token": pause_token})
 
 
 # -- leaving
