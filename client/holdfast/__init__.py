@@ -82,6 +82,7 @@ if TYPE_CHECKING:
     from holdfast.results.explanation import Blocker, Explanation
     from holdfast.results.locks import (
         ClusterInfo,
+        GrantPause,
         Holder,
         LockInfo,
         LockPage,
@@ -125,6 +126,7 @@ __all__ = [
     "Explanation",
     "Forced",
     "Grant",
+    "GrantPause",
     "HistoryGap",
     "HistoryPage",
     "Holder",
@@ -213,6 +215,7 @@ _LAZY_NAMES = {
     "results.explanation": ("Blocker", "Explanation"),
     "results.locks": (
         "ClusterInfo",
+        "GrantPause",
         "Holder",
         "LockInfo",
         "LockPage",

@@ -50,6 +50,15 @@ def test_session_is_a_live_holder_until_its_last_release_is_answered_or_its_leas
     assert client.holds.find_live_holder("stalled") is None
 
 
+def test_grant_extends_the_lease_as_it_does_in_the_client():
+    client = Client()
+    client.take("s")
+    client.now = 5.0
+    client.take("s", 1)
+    client.now = 14.0
+    assert client.holds.find_live_holder("s") is not None
+
+
 def test_ended_sessions_are_forgotten_but_any_number_of_live_ones_is_kept():
     client = Client()
     live = [f"live {number}" for number in range(20 * PRUNED_SESSIONS_MIN)]

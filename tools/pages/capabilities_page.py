@@ -87,8 +87,6 @@ They follow the [cluster's rules](../guide/lock-types.md#shared-locks) too, with
 
 | topic | behaviour |
 | --- | --- |
-| a failover | It can lose the last grants. A semaphore can then have more holders than its limit until their next renewal, \
-and a permit has no fence that would stop them. |
 | waiting readers and permits | They enter one after the other, each with a script of its own. \
 One that has died can hold up those behind it until its lease ends. \
 A new reader does not wait for them, unless a writer or more than 100 readers wait. |
@@ -141,7 +139,8 @@ _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
         "`majority`: locks survive the loss of any minority of machines with their disks",
     ),
     "failover": (
-        "`may_lose`: the new primary may lack the last grants, so a key can have two holders",
+        "`may_lose`: the new primary may lack the last grants, so "
+        "[grants pause](../operations/operators.md#a-store-that-goes-back) while holders put them back",
         "`none`: there is no failover, and no grant until the store is back",
         "`keeps`: no acknowledged lock is lost",
     ),

@@ -25,7 +25,7 @@ from holdfast.table.operations import (
     OpenSession,
     Release,
 )
-from holdfast.table.outcomes import Granted
+from holdfast.table.outcomes import Granted, SessionOpened
 from holdfast.wire import HEARTBEAT_OWNER_PREFIX, MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -85,6 +85,10 @@ class TrackedSession(msgspec.Struct, eq=False, weakref=True):
     newest_token: int = 0
     returns: int = 0
 
+    def extend_lease(self, sent_at: float, remaining_ms: int) -> None:
+        """Follow a response that tells the rest of the lease. The client's own deadline follows the same responses."""
+        self.ends_at = max(self.ends_at, sent_at + remaining_ms / MS_PER_SECOND)
+
 
 _all_sessions: Final = weakref.WeakValueDictionary[str, TrackedSession]()
 """The tracked sessions of all stores of the process. Another event loop releases a lock through its own store object."""
@@ -134,6 +138,9 @@ class GrantedHolds:
             if session := self.find_session(acquire.session):
                 session.holds.setdefault(outcome.token, TrackedHold(acquire, outcome, sent_at))
                 session.newest_token = max(session.newest_token, outcome.token)
+                session.extend_lease(sent_at, outcome.remaining_ms)
+        elif type(outcome) is SessionOpened:
+            self.record_renewal(outcome.session, sent_at, outcome.remaining_ms)
         else:
             self.record_end(operation)
 
@@ -142,10 +149,10 @@ class GrantedHolds:
         if isinstance(operation, Release | Complete):
             self._forget_hold(operation.session, operation.token)
 
-    def record_renewal(self, session_id: str, ends_at: float) -> None:
-        """Note that the lease of a session lasts until `ends_at`."""
+    def record_renewal(self, session_id: str, sent_at: float, remaining_ms: int) -> None:
+        """Note what a request that was sent at `sent_at` has learned of a session's lease."""
         if session := self.find_session(session_id):
-            session.ends_at = max(session.ends_at, ends_at)
+            session.extend_lease(sent_at, remaining_ms)
 
     def _forget_hold(self, session_id: str, token: int) -> None:
         if session := self.find_session(session_id):

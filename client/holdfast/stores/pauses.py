@@ -49,20 +49,24 @@ class Pause(msgspec.Struct, frozen=True, omit_defaults=True):
         ends_ms: The end of the pause, by the store's clock.
         reason: The sign of the loss, for people.
         token: A token that was drawn at the start. It is 0 while a new Redis only waits for evidence of a loss.
-        is_late: Whether keys may have been granted between the loss and the pause.
+        late_token: The store's last token at the start, if keys may have been granted between the loss and the pause, or else 0.
         owner: The client whose missing hold has started the pause, if one did.
     """
 
     ends_ms: int
     reason: str
     token: int
-    is_late: bool = False
+    late_token: int = 0
     owner: str | None = None
 
     def measure_left_ms(self, now_ms: int) -> int:
         """Return the time until the pause ends, or 0 if it is over. A clock that is set far back does not bring it back."""
         left_ms = self.ends_ms - now_ms
         return left_ms if 0 < left_ms <= PAUSE_MS_MAX else 0
+
+    def follows(self, token: int) -> bool:
+        """Return whether the hold `token` was certainly granted before the loss."""
+        return self.late_token < token < self.token
 
     def covers(self, missing: MissingHold, now_ms: int) -> bool:
         """Return whether `missing` starts no further pause."""

@@ -9,25 +9,28 @@ The store decides, by these rules:
 * A missing session or hold is evidence of a loss, and starts a pause. An expired session is none, and neither is a forced hold.
 * Nothing is put back outside a pause, because other holders may have come and gone without a trace.
 * The higher token wins. A key may show an earlier holder whose release was lost, which is displaced. A later one never is.
-* A permit goes back even into a full semaphore, because it is unknown which of the permits there has ended. If the pause began
-  late, it gives way to later permits instead.
+* A permit goes back even into a full semaphore, because it is unknown which of the permits there has ended. It gives way only to
+  permits that may have been granted after the loss.
 
 Invariant: a renewal succeeds only after every hold that it has missed is back or reported. So no refusal hides a loss.
 """
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from holdfast.connection.requester import SESSION_GONE_CODES
+from holdfast.runtime.background import start_task
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
 from holdfast.table.operations import Acquire, Cancel, Complete, MarkAttempt, Release, RenewSession
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
     from holdfast.stores.granted_holds import GrantedHolds, TrackedHold, TrackedSession
     from holdfast.table.operations import Operation
@@ -68,6 +71,9 @@ class ReclaimingStore(Protocol):
     def granted(self) -> GrantedHolds:
         """The client's copy of its holds."""
 
+    async def renew_session(self, session: str) -> StoreRenewal:
+        """Restart the lease of a session, and look for its holds."""
+
     async def reclaim(self, request: Reclaim) -> set[int]:
         """Return the tokens of the holds that are lost. Raise `Refusal` if the session is."""
 
@@ -88,6 +94,52 @@ class Reclaimer:
         self._store = store
         self._granted = store.granted
         self._shown = shown
+        self._running: dict[str, asyncio.Task[object]] = {}
+        """The task that puts back each session for its renewals."""
+
+    async def renew(self, operation: RenewSession) -> tuple[StoreRenewal, list[int]]:
+        """Renew a session, and put back what the store lacks. Also return the tokens of its lost holds that are not released yet.
+
+        Putting back may take longer than one try of a renewal. So it outlasts its try, and the next one waits for it.
+        """
+        session = operation.session
+        running = self._running.get(session)
+        if running is not None and running.get_loop() is asyncio.get_running_loop():
+            await asyncio.wait([running])
+        try:
+            renewal = await self._store.renew_session(session)
+        except Refusal as refusal:
+            if self._granted.find_live_holder(session) is None or not reports_absence(refusal):
+                raise
+            return await self._outlast_try(session, self._renew_after_refusal(operation, refusal))
+        if not renewal.missing:
+            return renewal, []
+        return renewal, await self._outlast_try(session, self._put_back_missing(session, renewal))
+
+    async def _renew_after_refusal(
+        self, operation: RenewSession, refusal: Refusal
+    ) -> tuple[StoreRenewal, list[int]]:
+        renew = partial(self._store.renew_session, operation.session)
+        renewal = await self.repeat_after_reclaim(operation, refusal, renew)
+        return renewal, await self._put_back_missing(operation.session, renewal)
+
+    async def _outlast_try[T](self, session: str, work: Coroutine[Any, Any, T]) -> T:
+        def finish(task: asyncio.Task[T]) -> None:
+            if self._running.get(session) is task:
+                del self._running[session]
+            if not task.cancelled() and (error := task.exception()) is not None:
+                log.debug("could not put a session back; its next renewal tries again: %r", error)
+
+        task = self._running[session] = start_task(work, "put back")
+        task.add_done_callback(finish)
+        await asyncio.wait([task])
+        return task.result()
+
+    def cancel(self) -> None:
+        """Stop putting back, because the store closes."""
+        for task in list(self._running.values()):
+            if task.get_loop() is asyncio.get_running_loop():
+                task.cancel()
 
     async def repeat_after_reclaim[T](
         self, operation: Operation, refusal: Refusal, run: Callable[[], Awaitable[T]]
@@ -123,8 +175,7 @@ class Reclaimer:
             return None if session is None else Reclaim(session)
         return None
 
-    async def put_back_missing(self, session_id: str, renewal: StoreRenewal) -> list[int]:
-        """Put back the holds that `renewal` has missed. Return the tokens of all lost holds that the client has not released."""
+    async def _put_back_missing(self, session_id: str, renewal: StoreRenewal) -> list[int]:
         missing = self._granted.list_in_use(session_id, renewal.missing)
         if untried := [each for each in missing if not each.is_lost]:
             if session := self._granted.find_live_holder(session_id):

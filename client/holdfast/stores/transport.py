@@ -254,13 +254,8 @@ class StoreTransport:
 
     async def _renew_session(self, operation: RenewSession, sent_at: float) -> ResponseBody:
         store, session = self._store, operation.session
-        renew = partial(store.renew_session, session)
-        try:
-            renewal = await renew()
-        except Refusal as refusal:
-            renewal = await store.reclaimer.repeat_after_reclaim(operation, refusal, renew)
-        lost = await store.reclaimer.put_back_missing(session, renewal)
-        store.granted.record_renewal(session, sent_at + renewal.remaining_ms / wire.MS_PER_SECOND)
+        renewal, lost = await store.reclaimer.renew(operation)
+        store.granted.record_renewal(session, sent_at, renewal.remaining_ms)
         tracked = store.granted.find_session(session)
         view = RenewedView(renewal.remaining_ms, list(renewal.forced), None, HIGHEST_LEVEL)
         returns = 0 if tracked is None else tracked.returns

@@ -256,6 +256,24 @@ async def test_permit_returns_to_a_semaphore_that_is_full_of_earlier_ones(
     assert {first.token, last.token} < set(await outage.list_tokens(key))
 
 
+async def test_holds_of_several_batches_return_into_one_group_for_each_key(
+    outage, new_worker, address, key, monkeypatch
+):
+    monkeypatch.setattr("holdfast.stores.sql.calls.reclaims.HOLDS_PER_BATCH", 4)
+    monkeypatch.setattr("holdfast.stores.redis.store.RECLAIMS_PER_SCRIPT", 4)
+    worker, go_back = new_worker(), copy_store(address)
+    locks = [worker.semaphore(key, limit=6) for _ in range(6)]
+    locks += [worker.shared([f"{key}/read", f"{key}/{number}"]) for number in range(5)]
+    grants = [await asyncio.ensure_future(each.acquire()) for each in locks]
+    go_back()
+    await renew(grants[0])
+    tokens = [each.token for each in grants]
+    assert await outage.list_tokens(key) + await outage.list_tokens(f"{key}/read") == tokens
+    for each in locks:
+        await each.release()
+    assert await outage.list_tokens(key) + await outage.list_tokens(f"{key}/read") == []
+
+
 async def test_reader_returns_after_a_later_reader_has_come_back_and_left(
     outage, new_worker, address, key
 ):
@@ -389,6 +407,29 @@ async def test_waiter_whose_grant_was_lost_leaves_the_queue(
     assert await outage.list_tokens(key) == [grant.token]
 
 
+async def test_putting_back_outlasts_the_try_of_a_renewal(
+    outage, new_worker, address, key, monkeypatch
+):
+    worker, go_back = new_worker(), copy_store(address)
+    grant = await worker.lock(key).acquire()
+    store, has_begun, may_go_on = worker._transport._store, asyncio.Event(), asyncio.Event()
+    reclaim = store.reclaim
+
+    async def reclaim_slowly(request):
+        has_begun.set()
+        await may_go_on.wait()
+        return await reclaim(request)
+
+    monkeypatch.setattr(store, "reclaim", reclaim_slowly)
+    go_back()
+    trying = asyncio.ensure_future(renew(grant))
+    await has_begun.wait()
+    trying.cancel()
+    await asyncio.wait([trying])
+    may_go_on.set()
+    assert await until(lambda: outage.list_tokens(key)) == [grant.token]
+
+
 async def test_forced_hold_is_not_put_back_and_starts_no_pause(outage, new_worker, key):
     grant = await new_worker().lock(key).acquire()
     await new_worker().force_release(key, **OPERATOR)
@@ -495,6 +536,41 @@ async def test_every_live_hold_survives_random_steps_back(outage, new_worker, ad
 
 async def list_doubts(client):
     return [each.key for each in (await client.closures(by="in_doubt")).closed]
+
+
+class TestOnRedis:
+    STORES = ("redis",)
+
+    async def test_flushall_between_tests_costs_nothing_without_a_live_hold(
+        self, outage, new_worker, address, key
+    ):
+        worker = new_worker(timeout=4.0)
+        for _ in range(3):
+            async with worker.lock(key):
+                assert await outage.read_pause() is None
+            with redis.Redis.from_url(address) as server:
+                server.flushall()
+
+    async def test_permits_survive_flushall_although_the_later_one_is_released_first(
+        self, outage, new_worker, address, key
+    ):
+        first = await new_worker().semaphore(key, limit=5).acquire()
+        async with new_worker().semaphore(key, limit=5):
+            with redis.Redis.from_url(address) as server:
+                server.flushall()
+        await renew(first)
+        assert (first.is_lost, await outage.list_tokens(key)) == (False, [first.token])
+
+    async def test_acquire_beside_a_live_hold_notices_that_its_token_is_missing(
+        self, outage, new_worker, address, key
+    ):
+        worker = new_worker(timeout=1.5)
+        await worker.lock(f"{key}/earlier").acquire()
+        go_back = copy_store(address)
+        await worker.lock(key).acquire()
+        go_back()
+        with pytest.raises(holdfast.Unreachable, match="lacked a lock that it had granted"):
+            await worker.acquire_lock(f"{key}/next")
 
 
 class TestAttempts:

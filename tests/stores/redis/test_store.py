@@ -139,7 +139,8 @@ async def test_redis_key_count_stays_bounded_after_many_locks(
                 assert grant.previous_horizon == fences[-4]
         # The session was closed: what is left is bounded, or goes by itself.
         left = {name.removeprefix(PREFIX).partition(":")[0] for name in server.scan_iter("*")}
-        assert left == {"token", "k", "ended", "horizon", "es"}
+        assert left == {"token", "k", "ended", "horizon", "es", "s"}
+        assert server.keys(f"{PREFIX}s:*") == [f"{PREFIX}s:!store"]
 
 
 @pytest.mark.parametrize("floor", [0, 60, 10**15 + 1])

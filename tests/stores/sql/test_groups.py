@@ -205,18 +205,16 @@ def test_sweep_removes_lost_members_and_old_forces_but_keeps_the_others(connecti
     assert forces.find_forced_tokens(connection, WRITER, [old, new]) == {new}
 
 
-async def test_reader_loses_its_lock_at_the_next_renewal_if_its_group_was_ended(url, engine):
-    lost = []
+async def test_reader_starts_its_group_again_at_the_next_renewal_if_that_was_ended(url, engine):
+    def count_open_groups():
+        with engine.connect() as connection:
+            return count(connection, sessions, IS_GROUP & sessions.c.ended.is_(None))
 
-    async def read(client):
-        async with client.shared("k", on_lost=lost.append):
-            with engine.begin() as connection:
-                connection.execute(update(sessions).where(IS_GROUP).values(ended="expired"))
-            await until(lambda: lost)
-
-    async with holdfast.connect(url, ttl=3) as client:
-        with pytest.raises(holdfast.LockLost):
-            await read(client)
+    async with holdfast.connect(url, ttl=6) as client, client.shared("k") as grant:
+        with engine.begin() as connection:
+            connection.execute(update(sessions).where(IS_GROUP).values(ended="expired"))
+        assert await until(count_open_groups) == 1
+        assert [each.token for each in (await client.read_lock("k")).holders] == [grant.token]
 
 
 def test_many_readers_are_counted_although_only_some_are_listed(connection):

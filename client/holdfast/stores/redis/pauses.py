@@ -30,7 +30,7 @@ end
 local function read_pause()
   local ends, reason, token, late = unpack(call('HMGET', PAUSE, 'ends', 'reason', 'token', 'late'))
   local left = measure_left(ends)
-  return left and {left_ms = left, reason = reason, token = token or '0', is_late = late == '1'}
+  return left and {left_ms = left, reason = reason, token = token or '0', late_token = late or '0'}
 end
 -- Start a pause that is above the token `floor`. `ttl` is the caller's, and `owner` names a client with a missing hold.
 local function start_pause(reason, is_late, ttl, floor, owner)
@@ -39,10 +39,10 @@ local function start_pause(reason, is_late, ttl, floor, owner)
     length = math.max(length, tonumber(call('HGET', P .. 's:' .. sid, 'ttl')) or 0)
   end
   local running = read_pause()
-  is_late = is_late and not (running and not running.is_late)
+  local late_token = running and running.late_token or is_late and call('GET', P .. 'token') or '0'
   local ends = now + math.max(math.min(length, $PAUSE_MS_MAX), running and running.left_ms or 0)
   call('HSET', PAUSE, 'ends', text(ends), 'reason', reason, 'token', (next_fence(floor or 0)),
-    'late', is_late and '1' or '', 'owner', owner or '')
+    'late', late_token, 'owner', owner or '')
 end
 -- Compare the server with the one that the store remembers, and with the run that the client has `seen`. Return the id of this
 -- run, and whether a pause is running.
@@ -122,7 +122,7 @@ local function is_own_group(found, hold, i)
   if not (hold.fences and found.group and found.limit == hold.limit) then return false end
   return hold.limit ~= '' or sharing().fence_of(found.group) == hold.fences[i]
 end
-local function predates_loss(token) return token < tonumber(pause.token) and not pause.is_late end
+local function predates_loss(token) return tonumber(pause.late_token) < token and token < tonumber(pause.token) end
 -- Return whether a hold may have its `i`th key again, which shows no later holder then.
 local function may_return(hold, i)
   local token = tonumber(hold.token)

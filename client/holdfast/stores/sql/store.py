@@ -323,6 +323,7 @@ class SqlStore(Store):
 
     async def aclose(self) -> None:
         """Stop the listener and the worker threads, and close all connections."""
+        self.reclaimer.cancel()
         self._sweeper.close()
         if self._wakeup_receiver is not None:
             self._wakeup_receiver.close()

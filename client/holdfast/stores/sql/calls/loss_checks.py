@@ -200,10 +200,11 @@ class LossDetector:
     ) -> Pause:
         stored_ms = pause_rows.read_longest_lease_ms(found.connection)
         length_ms = pauses.choose_length_ms(max(stored_ms, self._find_own_lease_ms()))
-        if found.pause is not None:
-            length_ms = max(length_ms, found.pause.measure_left_ms(now_ms))
+        late_token = found.last_token if loss.is_late else 0
+        if found.pause is not None and (left_ms := found.pause.measure_left_ms(now_ms)):
+            length_ms, late_token = max(length_ms, left_ms), found.pause.late_token
         owner = None if missing is None else missing.owner
-        pause = Pause(now_ms + length_ms, loss.reason, token, loss.is_late, owner)
+        pause = Pause(now_ms + length_ms, loss.reason, token, late_token, owner)
         pause_rows.write_pause(found.connection, pause)
         return pause
 

@@ -6,13 +6,14 @@ They run in this order, and each is safe to repeat: `find_missing_hold`, a check
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from sqlalchemy import update
 
 from holdfast.stores.pauses import MissingHold
 from holdfast.stores.sql.calls import reads, session_calls
-from holdfast.stores.sql.connections.pipeline import first_row, send
+from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import (
     attempts,
@@ -33,7 +34,7 @@ from holdfast.stores.transport import convert_acquire
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Sequence
 
     from sqlalchemy import Connection, Row
 
@@ -41,10 +42,9 @@ if TYPE_CHECKING:
     from holdfast.stores.granted_holds import TrackedHold, TrackedSession
     from holdfast.stores.pauses import Pause
     from holdfast.stores.reclaiming import Reclaim
-    from holdfast.table.outcomes import Granted
 
 HOLDS_PER_BATCH: Final = 100
-"""The most exclusive holds in one transaction. A shared hold has its own, because it changes the group that the next one joins."""
+"""The most holds that one transaction puts back."""
 
 
 def find_missing_hold(connection: Connection, request: Reclaim) -> MissingHold | None:
@@ -91,93 +91,147 @@ def _find_running_pause(connection: Connection, now: int) -> Pause | None:
 
 
 def split_into_batches(holds: Sequence[TrackedHold]) -> Iterator[Sequence[TrackedHold]]:
-    """Yield the holds for each call of `restore_holds`."""
-    exclusive = [each for each in holds if each.granted.mode == "exclusive"]
-    for first in range(0, len(exclusive), HOLDS_PER_BATCH):
-        yield exclusive[first : first + HOLDS_PER_BATCH]
-    yield from ([each] for each in holds if each.granted.mode == "shared")
+    """Yield the holds for each call of `restore_holds`. Those in one batch share a key only as members of one group."""
+    batch: list[TrackedHold] = []
+    uses: dict[str, object] = {}
+    for hold in holds:
+        wanted = {key: _name_use(hold, key) for key in hold.granted.keys}
+        is_rival = any(uses.get(key, use) != use for key, use in wanted.items())
+        if is_rival or len(batch) == HOLDS_PER_BATCH:
+            yield batch
+            batch, uses = [], {}
+        batch.append(hold)
+        uses |= wanted
+    if batch:
+        yield batch
 
 
-class _Batch(NamedTuple):
-    """What a transaction has read: the locked `rows`, the state of their `keys`, the live `session`, and the running `pause`."""
-
-    rows: Mapping[str, Row[Any]]
-    keys: attempts.LockedKeys
-    session: Row[Any]
-    pause: Pause | None
+def _name_use(hold: TrackedHold, key: str) -> object:
+    """Return a value that is equal for the holds that can have `key` together."""
+    limit = hold.granted.limit
+    return (hold.granted.mode, hold.find_group_token(key)) if limit is None else limit
 
 
 def restore_holds(connection: Connection, reclaim: Reclaim, client_now: float) -> set[int]:
     """Put back a batch of holds, and return the tokens of those that are lost. `client_now` dates their grants."""
-    session, holds = reclaim.session, reclaim.holds
-    payloads = [payload for each in holds for payload in restored_attempts.list_payloads(each)]
+    session = reclaim.session
+    payloads = [text for each in reclaim.holds for text in restored_attempts.list_payloads(each)]
     get_dialect(connection).bind_payloads(connection, payloads)
-    rows = key_rows.lock_many_rows(connection, [key for each in holds for key in each.granted.keys])
-    send(connection, LOCK_SESSION, {"a_session": session.id})
-    live = key_rows.require_live_session(session_calls.read_session(connection, session.id))
-    keys = attempts.read_locked_keys(connection, rows)
-    batch = _Batch(rows, keys, live, _find_running_pause(connection, live.now))
-    holds = list(filter(reclaim.includes, holds))  # a release that is sent later waits for the keys
+    batch = _Batch(
+        connection, session, [key for each in reclaim.holds for key in each.granted.keys]
+    )
+    # A release that is sent after this line waits for the keys.
+    holds = list(filter(reclaim.includes, reclaim.holds))
     lost = forces.find_forced_tokens(connection, session.id, [each.granted.token for each in holds])
-    stored_requests = [
-        outcomes.send_request_query(connection, session.id, cast("int", each.acquire.request_id))
-        for each in holds
-    ]
-    for hold, stored in zip(holds, list(map(first_row, stored_requests)), strict=True):
-        granted = hold.granted
-        absent = _list_absent_keys(connection, batch, granted)
-        if granted.token in lost or not all(_may_return(batch, hold, key) for key in absent):
-            lost.add(granted.token)
+    requests = {each: cast("StoreAcquireRequest", convert_acquire(each.acquire)) for each in holds}
+    request_ids = [each.request_id for each in requests.values()]
+    stored = outcomes.read_requests(connection, session.id, request_ids)
+    for hold, request in requests.items():
+        token = hold.granted.token
+        if token in lost or not batch.may_restore(hold):
+            lost.add(token)
             continue
-        request = cast("StoreAcquireRequest", convert_acquire(hold.acquire))
+        granted_ms = batch.now_ms - int((client_now - hold.sent_at) * MS_PER_SECOND)
         owner = session.owner if request.owner is None else request.owner
-        granted_ms = live.now - int((client_now - hold.sent_at) * MS_PER_SECOND)
-        _restore_request(connection, request, hold, cast("Row[Any]", stored))
-        if (attempt := request.attempt) is not None:
-            record = keys.records.get(attempt.key) or KeyRecord(attempt.key, live.now)
-            restored_attempts.restore_attempt(connection, hold, attempt, owner, record, granted_ms)
-        details = HoldDetails(granted.token, granted_ms, request.context)
-        _occupy_keys(connection, batch, hold, absent, owner, details)
-        if granted.mode == "shared" and (checked := pause_rows.get_checked_pause(connection)):
-            members = shares.list_memberships(connection, session.id, granted.token)
-            groups.confirm_groups(connection, [each.group_id for each in members], checked.token)
+        _restore_request(connection, request, hold, stored.get(request.request_id))
+        batch.restore(hold, owner, HoldDetails(token, granted_ms, request.context))
+    batch.confirm_groups()
     return lost
 
 
-def _list_absent_keys(connection: Connection, batch: _Batch, granted: Granted) -> list[str]:
-    if granted.mode == "shared":
-        members = shares.list_memberships(connection, granted.session, granted.token)
-        present = {each.key for each in members}
-    else:
-        hold = granted.session, granted.token
-        held = [key for key in granted.keys if key not in batch.keys.free]
-        present = {key for key in held if (batch.rows[key].session, batch.rows[key].token) == hold}
-    return [key for key in granted.keys if key not in present]
+class _Batch:
+    """The locked keys of one transaction, and what it has put back on them."""
 
+    def __init__(
+        self, connection: Connection, session: TrackedSession, keys: Sequence[str]
+    ) -> None:
+        self._connection = connection
+        self._session = session
+        self._rows = key_rows.lock_many_rows(connection, keys)
+        send(connection, LOCK_SESSION, {"a_session": session.id})
+        live = key_rows.require_live_session(session_calls.read_session(connection, session.id))
+        self.now_ms: Final[int] = live.now
+        self._keys = attempts.read_locked_keys(connection, self._rows)
+        members = shares.list_memberships(connection, session.id) if self._keys.groups else []
+        self._memberships = {(each.token, each.key) for each in members}
+        self._joined: dict[str, str] = {}
+        """The id of the group that has each key of the restored shared holds."""
+        self._added = Counter[str]()
 
-def _may_return(batch: _Batch, hold: TrackedHold, key: str) -> bool:
-    """Return whether a hold may have `key` again, which shows no later holder then."""
-    pause, granted, token = batch.pause, hold.granted, hold.granted.token
-    record = batch.keys.records.get(key)
-    if pause is None or (record and record.closure and record.closure.token > token):
-        return False
-    if (group := batch.keys.groups.get(key)) is not None:
-        newest = max(each.last_token for each in group.leases)
-        has_room = granted.limit is None or group.size < granted.limit or _predates(newest, pause)
-        return newest < token or (_is_own_group(group, hold) and has_room)
-    if key not in batch.keys.free:
-        return bool(batch.rows[key].token <= token)
-    last = batch.keys.free[key]
-    if last is None or last.token < token:
-        return True
-    if last.token == token:
-        return last.ended == "expired" and not last.resolved
-    return granted.mode == "shared" and _predates(last.token, pause)  # a later member of its group
+    def _is_present(self, hold: TrackedHold, key: str) -> bool:
+        token, row = hold.granted.token, self._rows[key]
+        if hold.granted.mode == "shared":
+            return (token, key) in self._memberships
+        return key not in self._keys.free and (row.session, row.token) == (self._session.id, token)
 
+    def may_restore(self, hold: TrackedHold) -> bool:
+        """Return whether a hold still has each of its keys, or may have it again."""
+        pause = _find_running_pause(self._connection, self.now_ms)
+        absent = [key for key in hold.granted.keys if not self._is_present(hold, key)]
+        return all(pause and not self._has_later_holder(hold, key, pause) for key in absent)
 
-def _predates(token: int, pause: Pause) -> bool:
-    """Return whether the hold `token` was certainly granted before the loss that has started `pause`."""
-    return token < pause.token and not pause.is_late
+    def _has_later_holder(self, hold: TrackedHold, key: str, pause: Pause) -> bool:
+        token, limit = hold.granted.token, hold.granted.limit
+        record = self._keys.records.get(key)
+        if record and record.closure and record.closure.token > token:
+            return True
+        if (group := self._keys.groups.get(key)) is not None:
+            newest = max(each.last_token for each in group.leases)
+            has_room = limit is None or group.size + self._added[key] < limit
+            may_join = _is_own_group(group, hold) and (has_room or pause.follows(newest))
+            return newest > token and not may_join
+        if key not in self._keys.free:
+            return bool(self._rows[key].token > token)
+        last = self._keys.free[key]
+        if last is None or last.token < token:
+            return False
+        if last.token == token:
+            return last.ended != "expired" or last.resolved
+        was_in_own_group = hold.granted.mode == "shared" and pause.follows(last.token)
+        return not was_in_own_group
+
+    def restore(self, hold: TrackedHold, owner: str | None, details: HoldDetails) -> None:
+        """Write a hold for which `may_restore` is true."""
+        connection, keys = self._connection, hold.granted.keys
+        if (attempt := hold.acquire.terms.attempt) is not None:
+            record = self._keys.records.get(attempt.key) or KeyRecord(attempt.key, self.now_ms)
+            restored_attempts.restore_attempt(
+                connection, hold, attempt, owner, record, details.granted_ms
+            )
+        if hold.granted.mode == "exclusive":
+            for key in keys:
+                self._end_earlier_group(key)
+            key_rows.grant_keys(connection, keys, self._session.id, owner, details)
+            return
+        for key in keys:
+            if key not in self._joined:
+                self._joined[key] = self._find_or_restart_group(hold, key, details.granted_ms)
+            if not self._is_present(hold, key):
+                shares.insert_member(
+                    connection, key, self._joined[key], self._session.id, owner, details
+                )
+                self._added[key] += 1
+
+    def _find_or_restart_group(self, hold: TrackedHold, key: str, granted_ms: int) -> str:
+        group = self._keys.groups.get(key)
+        if group is not None and _is_own_group(group, hold):
+            return group.id
+        self._end_earlier_group(key)
+        granted = hold.granted
+        previous = granted.previous[granted.keys.index(key)]
+        details = HoldDetails(hold.find_group_token(key), granted_ms, None, granted.limit, previous)
+        return groups.restart_group(self._connection, key, details, self._session.ttl_ms)
+
+    def _end_earlier_group(self, key: str) -> None:
+        if (group := self._keys.groups.get(key)) is not None:
+            members = shares.list_members(self._connection, group.id)
+            groups.remove_members(self._connection, group, members, group.details.previous)
+
+    def confirm_groups(self) -> None:
+        """Make the groups of the restored holds last as long as their session, and accept new members. Call this last."""
+        groups.raise_deadlines(self._connection, self._joined.values(), self._session.ttl_ms)
+        if (pause := pause_rows.get_checked_pause(self._connection)) is not None:
+            groups.confirm_groups(self._connection, self._joined.values(), pause.token)
 
 
 def _is_own_group(group: groups.Group, hold: TrackedHold) -> bool:
@@ -188,48 +242,15 @@ def _is_own_group(group: groups.Group, hold: TrackedHold) -> bool:
 
 
 def _restore_request(
-    connection: Connection, request: StoreAcquireRequest, hold: TrackedHold, stored: Row[Any]
+    connection: Connection, request: StoreAcquireRequest, hold: TrackedHold, stored: Row[Any] | None
 ) -> None:
     """Store the grant as the outcome of its request, which the store may lack, or still show as waiting."""
     granted = hold.granted
     is_shared = granted.mode == "shared"
     fences = [hold.find_group_token(key) for key in granted.keys if is_shared]
     row = {"token": granted.token, "outcome": outcomes.encode_grant(granted, fences)}
-    if stored.state is None:
+    if stored is None:
         outcomes.insert_request(connection, request, "granted", **row)
     elif stored.state == "waiting":
         waiter = outcomes.Waiter(request.session, request.request_id, request.keys, stored.number)
         outcomes.end_wait(connection, waiter, "granted", **row)
-
-
-def _occupy_keys(
-    connection: Connection,
-    batch: _Batch,
-    hold: TrackedHold,
-    keys: Sequence[str],
-    owner: str | None,
-    details: HoldDetails,
-) -> None:
-    """Give `keys` to a hold. A group that it does not belong to is an earlier one, and ends."""
-    granted, own_groups = hold.granted, {}
-    for key in keys:
-        if (group := batch.keys.groups.get(key)) is None:
-            continue
-        if _is_own_group(group, hold):
-            own_groups[key] = group
-        else:
-            members = shares.list_members(connection, group.id)
-            groups.remove_members(connection, group, members, group.details.previous)
-    if granted.mode == "exclusive":
-        if keys:
-            key_rows.grant_keys(connection, keys, granted.session, owner, details)
-        return
-    for key in keys:
-        previous = granted.previous[granted.keys.index(key)]
-        start = HoldDetails(
-            hold.find_group_token(key), details.granted_ms, None, granted.limit, previous
-        )
-        group_id = groups.restore_group(
-            connection, key, own_groups.get(key), start, batch.session.ttl_ms
-        )
-        shares.insert_member(connection, key, group_id, granted.session, owner, details)

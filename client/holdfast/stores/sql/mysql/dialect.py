@@ -93,7 +93,10 @@ class MysqlDialect(Dialect):
     may_show_commits_late = True
     required_objects = Dialect.required_objects | {token_rows.name}
     loss_of_new_store = Loss(
-        "missing_tables", "the store is new, or all its tables were dropped", True, False
+        "missing_tables",
+        "the store is new, or all its tables were dropped",
+        is_unlikely=True,
+        may_lack_holds=False,
     )
 
     def waits_in_c(self, driver: str) -> bool:

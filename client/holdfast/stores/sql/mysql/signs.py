@@ -45,7 +45,12 @@ def _describe_changed_table(connection: Connection, before: Marker, started: int
     checked = max(before.records_file or 0, (before.loss_ms or 0) // 1000)
     never_empty = found[records.name], found[store.name]
     if any(each.created > max(started, checked) and not each.written for each in never_empty):
-        return Loss("restore", "the tables were rebuilt, as by OPTIMIZE TABLE", True, False)
+        return Loss(
+            "restore",
+            "the tables were rebuilt, as by OPTIMIZE TABLE",
+            is_unlikely=True,
+            may_lack_holds=False,
+        )
     newest = max(found[locks.name].created, found[sessions.name].created)
     are_locks_kept = newest <= checked < found[records.name].created
     reason = "holdfast_records was altered, or replaced by a copy"

@@ -101,7 +101,12 @@ def _list_losses_of_server(connection: Connection, before: Server, now: Server) 
         timeline = _FIRST_TIMELINE
         hosts = {(each.address or "").rpartition(":")[0] for each in (before, now)}
         if len(hosts) == 1 and _was_upgraded(connection):
-            yield Loss("restore", "PostgreSQL was upgraded by pg_upgrade", True, False)
+            yield Loss(
+                "restore",
+                "PostgreSQL was upgraded by pg_upgrade",
+                is_unlikely=True,
+                may_lack_holds=False,
+            )
         else:
             yield Loss("restore", "the tables come from another PostgreSQL installation")
     if timeline and now.timeline and timeline != now.timeline:
@@ -110,7 +115,11 @@ def _list_losses_of_server(connection: Connection, before: Server, now: Server) 
         yield Loss("restore", "PostgreSQL was started from a base backup")
     elif _ask_server(connection, _HAS_REPLAYED):
         reason = "PostgreSQL has recovered at its start, as it does after a crash, from a disk snapshot or as a former standby"
-        yield Loss("failover", reason, True, False) if is_same_address else Loss("failover", reason)
+        yield (
+            Loss("failover", reason, is_unlikely=True, may_lack_holds=False)
+            if is_same_address
+            else Loss("failover", reason)
+        )
 
 
 def _list_losses_of_records(connection: Connection, *, is_same_table: bool) -> Iterator[Loss]:

@@ -7,6 +7,7 @@ They are rows of `holdfast_requests` under a reserved session, so they outlast t
 from __future__ import annotations
 
 import json
+from itertools import batched
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 FORCES_SESSION: Final = "!forced"
 RETAINED_MS: Final = 30 * 24 * 3600 * 1000
 """How long a record is kept for operators. A holder renews, and so reads it, much sooner."""
+TOKENS_PER_QUERY: Final = 1_000
 IS_FORCE: Final = requests.c.session == FORCES_SESSION
 
 
@@ -46,6 +48,7 @@ _INSERT: Final = insert(requests).values(
 )
 _IS_THE_FORCE: Final = and_(IS_FORCE, requests.c.request_id == bindparam("a_token"))
 _READ: Final = select(requests.c.names, requests.c.outcome).where(_IS_THE_FORCE)
+_READ_MANY: Final = select(requests.c.request_id, requests.c.outcome).where(IS_FORCE)
 _DELETE: Final = delete(requests).where(_IS_THE_FORCE)
 
 
@@ -65,12 +68,11 @@ def read_floor(connection: Connection, key: str, token: int) -> int | None:
 
 def find_forced_tokens(connection: Connection, session: str, tokens: Iterable[int]) -> set[int]:
     """Return those of `tokens` whose holds an operator has taken from `session`."""
-    found = {token: send(connection, _READ, {"a_token": token}) for token in tokens}
-    return {
-        token
-        for token, rows in found.items()
-        if any(_decode(each.outcome).session == session for each in rows)
-    }
+    forced: set[int] = set()
+    for some in batched(tokens, TOKENS_PER_QUERY, strict=False):
+        rows = connection.execute(_READ_MANY.where(requests.c.request_id.in_(some)))
+        forced.update(each.request_id for each in rows if _decode(each.outcome).session == session)
+    return forced
 
 
 def delete_records(connection: Connection, tokens: Iterable[int]) -> None:

@@ -226,16 +226,8 @@ def join_groups(
     return [fences.get(key, member.token) for key in request.keys]
 
 
-def restore_group(
-    connection: Connection, key: str, present: Group | None, details: HoldDetails, lease_ms: int
-) -> str:
-    """Return the id of the group that a member is put back into: the `present` one, or a new one on the locked key.
-
-    The member's session must be locked. A new group keeps its fence, but its former id may belong to another key by now.
-    """
-    if present is not None:
-        raise_deadlines(connection, [present.id], lease_ms)
-        return present.id
+def restart_group(connection: Connection, key: str, details: HoldDetails, lease_ms: int) -> str:
+    """Give the locked `key` to a group that the store has lost, and return its id. Its former one may be in use by now."""
     ((number,),) = get_dialect(connection).send_number_draw(connection)
     group_id = encode_group_id(details.token, -number)
     _start_group(connection, key, group_id, details, lease_ms)

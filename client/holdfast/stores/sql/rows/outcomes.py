@@ -103,6 +103,14 @@ def send_request_query(connection: Connection, session: str, request_id: int) ->
     )
 
 
+def read_requests(connection: Connection, session: str, ids: Sequence[int]) -> dict[int, Row[Any]]:
+    """Return the `state` and the queue's `number` of those of a session's requests `ids` that are stored."""
+    query = select(requests.c.request_id, requests.c.state, requests.c.number).where(
+        requests.c.session == session, requests.c.request_id.in_(ids)
+    )
+    return {each.request_id: each for each in connection.execute(query)}
+
+
 def replay_outcome(
     connection: Connection, request: StoreAcquireRequest, known: Row[Any]
 ) -> Granted | None:

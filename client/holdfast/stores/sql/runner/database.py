@@ -98,7 +98,9 @@ class _Connection(Connection):
 class Database:
     """The connections of one client to its database."""
 
-    def __init__(self, address: StoreAddress, find_own_lease_ms: Callable[[], int] = int) -> None:
+    def __init__(
+        self, address: StoreAddress, find_own_lease_ms: Callable[[], int] = lambda: 0
+    ) -> None:
         """Create the engine without connecting. `LossDetector` describes `find_own_lease_ms`."""
         url = make_url(address.url)
         engines.require_driver(url)
