@@ -10,7 +10,7 @@ import redis
 
 import holdfast
 from coordinator.console.store_scene import REDIS, find_address, start_pause
-from holdfast.stores.redis.functions import PREFIX
+from holdfast.stores.redis.functions import PAUSE_ROW, PREFIX
 from kit.command import run, run_for_json
 
 COMMANDS = ("status", "doctor")
@@ -46,9 +46,11 @@ def test_pause_that_an_operator_has_ended_is_not_shown(request):
 
 def test_wait_of_a_new_redis_is_not_called_a_loss(redis_url):
     with redis.Redis.from_url(redis_url) as server:
-        # The row of a first start, with a longer wait. Its token keeps a young server from writing the row anew.
+        # The row of a first start, with a longer wait.
         ends_ms = (server.time()[0] + 50) * 1000
-        server.hset(f"{PREFIX}pause", mapping={"ends": ends_ms, "reason": "it is new", "token": 0})
+        server.hset(
+            PREFIX + PAUSE_ROW, mapping={"ends": ends_ms, "reason": "it is new", "token": 0}
+        )
     for command in COMMANDS:
         output = run(command, "--endpoints", redis_url).stdout
         assert re.search(r"paused for another \d+\.\d s: it is new", output)

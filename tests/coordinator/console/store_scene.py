@@ -20,7 +20,7 @@ from holdfast.cli.store_console.calls import StoreCalls
 from holdfast.cli.store_console.routes import create_app
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.redis.functions import PREFIX
+from holdfast.stores.redis.functions import PAUSE_ROW, PREFIX
 from kit.proxy import Proxy
 from kit.raw import Raw
 from kit.waiting import until
@@ -62,7 +62,7 @@ async def start_pause(address: str) -> None:
         session = await raw.session(ttl=60.0)
         if address.startswith("redis"):
             with redis.Redis.from_url(address) as server:
-                server.hset(f"{PREFIX}pause", "run", "another")
+                server.hset(PREFIX + PAUSE_ROW, "run", "another")
         else:
             with contextlib.closing(sqlite3.connect(address.removeprefix("sqlite:///"))) as file:
                 file.execute("DROP TABLE holdfast_queue")
