@@ -12,6 +12,7 @@ from signal import SIGCONT, SIGSTOP
 from typing import TYPE_CHECKING, Any, overload
 
 from holdfast_jepsen.live.net.network import Unavailable
+from holdfast_jepsen.servers import CannotStart, TemporaryServer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -37,6 +38,15 @@ async def poll(attempt: Callable[[], Any], seconds: float, interval: float = POL
         if result or loop.time() >= end:
             return result
         await asyncio.sleep(interval)
+
+
+async def start_server(server: TemporaryServer, stack: contextlib.AsyncExitStack) -> None:
+    """Run `server` until `stack` closes, or raise `Unavailable`. It starts and stops in a thread, to keep the event loop free."""
+    try:
+        await asyncio.to_thread(server.__enter__)
+    except (CannotStart, OSError) as error:
+        raise Unavailable(f"no server can be started: {error}") from error
+    stack.push_async_callback(asyncio.to_thread, server.__exit__)
 
 
 def run_command(*words: str) -> str:

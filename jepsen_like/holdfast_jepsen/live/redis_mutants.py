@@ -22,13 +22,8 @@ def skip_group_renewals() -> None:
     _change_scripts("sharing().renew_share(sid, field, now + ttl)", "")
 
 
-def hide_lost_holds() -> None:
-    """Make a renewal confirm the holds that a failover has lost, so that their holders go on."""
-    _change_scripts("missing = missing", "missing = {}")
-
-
 def strand_revived_shares() -> None:
-    """Look only for the exclusive holds that a failover has brought back. The fault `rewind` exposes this."""
+    """Look only for the exclusive holds that the store has brought back. The fault `rewind` exposes this."""
     _change_scripts("hold.groups and hold.keys[1] or hold[1]", "hold[1]")
 
 
@@ -49,7 +44,6 @@ def _change_scripts(old: str, new: str) -> None:
 BY_NAME: Final = {
     "extra-permit": grant_extra_permit,
     "unrenewed-group": skip_group_renewals,
-    "hidden-loss": hide_lost_holds,
     "stranded-holds": strand_revived_holds,
     "stranded-shares": strand_revived_shares,
 }

@@ -4,8 +4,8 @@
     time 1  the client releases the lock
     time 2  the copy replaces the store, and the hold is back in a session that is still renewed
 
-The store also forgets grants, so two clients may hold one key. Such a run is judged by `endings`, on SQL also by the order of
-tokens, and on Redis by `checker.failovers`.
+Such a run is judged by `endings`, and on SQL also by the order of tokens. The store also forgets grants; the package `failovers`
+checks that their holders keep them.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.servers import TemporaryServer
+    from holdfast_jepsen.servers.redis import RedisServer
 
 REWIND: Final = "rewind"
 LOST_SECONDS: Final = (1.0, 2.0)
 GRANT_TIMEOUT_SECONDS: Final = 30.0
-"""The time for a grant, before and after a rewind. A store that has noticed a loss first waits out the lost leases."""
+"""The time for a grant, before and after a rewind. A store that has noticed a loss first pauses its grants."""
 
 
 class Backup(Protocol):
@@ -87,6 +88,22 @@ class DiskSnapshot:
         await asyncio.to_thread(self._server.crash)
         await asyncio.to_thread(shutil.rmtree, self._data)
         self._copy.rename(self._data)
+        await asyncio.to_thread(self._server.start)
+
+
+class RedisSnapshot:
+    """A dump file of a Redis server, which it loads at its next start."""
+
+    def __init__(self, server: RedisServer) -> None:
+        self._server = server
+
+    async def take(self) -> None:
+        """Write the file."""
+        await asyncio.to_thread(self._server.execute, "SAVE")
+
+    async def restore(self) -> None:
+        """Kill the server, and start it again."""
+        await asyncio.to_thread(self._server.crash)
         await asyncio.to_thread(self._server.start)
 
 

@@ -13,46 +13,34 @@ import contextlib
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.base import session_ref
 from holdfast.stores.capabilities import Fencing
-from holdfast_jepsen.checker.failovers import Failover
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.net.network import Unavailable
-from holdfast_jepsen.live.net.proxies import ProxyNetwork
-from holdfast_jepsen.live.processes import pause_with_children
-from holdfast_jepsen.live.rewinds import Backup, DiskSnapshot, SqliteBackup
-from holdfast_jepsen.servers import CannotStart, TemporaryServer
-from holdfast_jepsen.units import MILLISECOND, SECOND
+from holdfast_jepsen.live.processes import pause_with_children, start_server
+from holdfast_jepsen.live.rewinds import Backup, DiskSnapshot, RedisSnapshot, SqliteBackup
+from holdfast_jepsen.servers import TemporaryServer
+from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Mapping
 
     from holdfast.stores.store_address import StoreAddress
     from holdfast_jepsen.live.nemesis.clients import ServerFault
     from holdfast_jepsen.nemesis.schedule import Fault
-    from holdfast_jepsen.servers.redis import RedisServer
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {"clients": ("pause-client", "crash-client")}
 """The `--nemesis` groups that every store supports. `STORE_KINDS` adds the faults of servers that the run starts."""
 STORE_KINDS: Final[dict[str, tuple[str, ...]]] = {
-    "redis": ("failover",),
+    "redis": (),
     **dict.fromkeys(("postgresql", "mysql", "mariadb"), ("kill", "pause")),
     "sqlite": (),
 }
 """The store kinds that `--store` accepts, each with the fault kinds of its server."""
 REPORTED_CAPABILITIES: Final = ("fencing", "durability", "failover")
 """The capabilities that a report lists. The store's note on the last one is printed too."""
-GRANT_TIMEOUT_SECONDS: Final = 30.0
-"""The time to observe a free key and then its next grant.
-
-A contended key is free for only milliseconds, less than one poll takes on a busy machine, so five seconds are not always enough.
-"""
-REPLICATION_TIMEOUT_SECONDS: Final = 30.0
-"""The time for a Redis replica to copy a few kilobytes from its primary, on a busy machine."""
-POLL_SECONDS: Final = 0.01
 POSTGRES_SETTINGS: Final = ("fsync=off", "authentication_timeout=3")
 """PostgreSQL settings without fsync. A process crash keeps the page cache, and with fsync a recovery syncs the whole directory.
 
@@ -80,8 +68,6 @@ class Store:
     """The address with `CONNECTION_LIMIT`, for a database server that the run has started."""
     backup: Backup | None = None
     """The means of the fault `rewind`, for a store that the run has started."""
-    failovers: Sequence[Failover] | None = None
-    """The failovers so far, for a Redis that the run has started."""
 
     @property
     def tokens_rise(self) -> bool:
@@ -111,12 +97,8 @@ def fault_groups(kind_or_address: str) -> dict[str, tuple[str, ...]]:
 
 
 @asynccontextmanager
-async def run_store(
-    kind_or_address: str, directory: Path, now: Callable[[], int]
-) -> AsyncIterator[Store]:
+async def run_store(kind_or_address: str, directory: Path) -> AsyncIterator[Store]:
     """Yield a lock backend to test: a newly started one for a name such as `redis`, or the existing one for a URL.
-
-    `now` returns the time of the run's history.
 
     Raises:
         Unavailable: The backend cannot be started, or the URL cannot be used.
@@ -129,7 +111,7 @@ async def run_store(
             file = directory / "locks.db"
             yield Store(_parsed(f"sqlite:///{file}"), "a file", backup=SqliteBackup(file))
         elif kind_or_address == "redis":
-            yield await _start_redis(stack, now)
+            yield await _start_redis(stack)
         else:
             yield await _start_database(kind_or_address, stack)
 
@@ -144,18 +126,6 @@ def _parsed(address: str) -> StoreAddress:
             "nodes of a cluster are no other store: without --store a live run starts its own"
         )
     return store
-
-
-async def _start(server: TemporaryServer, stack: contextlib.AsyncExitStack) -> None:
-    """Run `server` until `stack` closes, or raise `Unavailable`. It starts and stops in a thread, to keep the event loop free."""
-    try:
-        await asyncio.to_thread(server.__enter__)
-    except (CannotStart, OSError) as error:
-        raise Unavailable(f"no server can be started: {error}") from error
-    stack.push_async_callback(asyncio.to_thread, server.__exit__)
-
-
-# PostgreSQL, MySQL and MariaDB: one server that recovers its data after a crash.
 
 
 class DatabaseFaults:
@@ -210,150 +180,14 @@ async def _start_database(scheme: str, stack: contextlib.AsyncExitStack) -> Stor
         from holdfast_jepsen.servers.mysql import MariadbServer, MysqlServer
 
         server = (MysqlServer if scheme == "mysql" else MariadbServer)(before=before)
-    await _start(server, stack)
+    await start_server(server, stack)
     return DatabaseFaults(server).build_store(await asyncio.to_thread(server.new_database))
 
 
-# Redis: a primary, and a replica that takes over.
-
-
-class RedisPair:
-    """A Redis primary and replica behind one client address, with a replication link that can be cut to force a lossy failover."""
-
-    def __init__(
-        self, network: ProxyNetwork, servers: Mapping[str, RedisServer], now: Callable[[], int]
-    ) -> None:
-        self._now = now
-        self._network = network
-        self._servers = servers
-        self._primary, self._replica = servers
-        self._address = self._primary
-        self.turn = asyncio.Lock()
-        self.failovers: list[Failover] = []
-
-    @property
-    def url(self) -> str:
-        """Return the URL that always leads clients to the current primary."""
-        return f"redis://{self._network.client_address(self._address)}/0"
-
-    async def start_replication(self) -> None:
-        """Make the replica replicate from the primary, and wait until its initial sync is complete."""
-        host, _, port = self._network.addresses(self._replica)[self._primary][1].partition(":")
-        await self._execute(self._replica, "REPLICAOF", host, port)
-        for _ in range(int(REPLICATION_TIMEOUT_SECONDS / POLL_SECONDS)):
-            seen = await self._execute(self._replica, "INFO", "replication")
-            if seen["master_link_status"] == "up":
-                return
-            await asyncio.sleep(POLL_SECONDS)
-        raise Unavailable(f"no copy of the primary within {REPLICATION_TIMEOUT_SECONDS:g} s")
-
-    async def fail_over(self, fault: Fault, note: Callable[[str], None]) -> bool:
-        """Kill the primary after a grant that the replica lacks, promote the replica, and return whether the grant was lost.
-
-        Time 0: a key is free, and replication is cut. Time 1: the primary grants the key. Time 2: the primary is killed. Time 3:
-        clients reach the replica, where the key is free. Each step awaits the previous one. Without a grant, nothing is killed.
-        """
-        async with self.turn:
-            old, new = self._primary, self._replica
-            key = await self._wait_for_unreplicated_grant(old, new)
-            if key is None:
-                await self._network.heal([(old, new)])
-                return False
-            await self._promote_replica()
-            is_lost = key in await self._free_keys(new)
-            note(f"{old} is killed after it has granted {key}, and {new} takes over without that")
-            await self._lead_clients_to_primary()
-            await asyncio.sleep(fault.duration / SECOND)
-            await self._restart_replica()
-        return is_lost
-
-    async def take(self) -> None:
-        """Cut replication, so that the replica keeps the present state. With `restore`, this makes the pair a `Backup`."""
-        await self._network.cut([(self._primary, self._replica)])
-
-    async def restore(self) -> None:
-        """Fail over to the replica, which lacks everything since `take`."""
-        await self._promote_replica()
-        await self._lead_clients_to_primary()
-        await self._restart_replica()
-
-    async def _promote_replica(self) -> None:
-        await asyncio.to_thread(self._servers[self._primary].kill)
-        await self._execute(self._replica, "REPLICAOF", "NO", "ONE")
-        self._primary, self._replica = self._replica, self._primary
-        self.failovers.append(await self._describe_new_primary())
-
-    async def _describe_new_primary(self) -> Failover:
-        from holdfast.stores.redis.scripts import PREFIX
-
-        at = self._now()
-        seconds, microseconds = await self._execute(self._primary, "TIME")
-        server_ms = seconds * 1000 + microseconds / 1000
-        last_token = await self._execute(self._primary, "GET", f"{PREFIX}token")
-        with self._servers[self._primary].client() as client:
-            rows: Any = await asyncio.to_thread(
-                client.zrange, f"{PREFIX}deadlines", 0, -1, withscores=True
-            )
-        deadlines = {
-            session_ref(name): at + int((ms - server_ms) * MILLISECOND) for name, ms in rows
-        }
-        return Failover(at, int(last_token or 0), deadlines)
-
-    async def _lead_clients_to_primary(self) -> None:
-        self._network.redirect_clients(self._address, self._primary)
-        await self._network.heal([(self._replica, self._primary)])
-
-    async def _restart_replica(self) -> None:
-        await asyncio.to_thread(self._servers[self._replica].start)
-        await self.start_replication()
-
-    async def _wait_for_unreplicated_grant(self, old: str, new: str) -> str | None:
-        """Cut replication while a key is free on the replica, and return that key once the primary grants it; None on timeout."""
-        free: set[str] = set()
-        for _ in range(int(GRANT_TIMEOUT_SECONDS / POLL_SECONDS)):
-            if taken := free - await self._free_keys(old):
-                return min(taken)
-            if not free:
-                await self._network.cut([(old, new)])
-                free = await self._free_keys(new)
-            if not free:
-                await self._network.heal([(old, new)])
-            await asyncio.sleep(POLL_SECONDS)
-        return None
-
-    async def _free_keys(self, name: str) -> set[str]:
-        """Return the keys that are free on the named server and have been held before."""
-        from holdfast.stores.redis.scripts import PREFIX
-
-        return set(await self._execute(name, "ZRANGE", f"{PREFIX}ended", "0", "-1"))
-
-    async def _execute(self, name: str, *command: str) -> Any:
-        def ask() -> Any:
-            with self._servers[name].client() as client:
-                return client.execute_command(*command)
-
-        return await asyncio.to_thread(ask)
-
-
-async def _start_redis(stack: contextlib.AsyncExitStack, now: Callable[[], int]) -> Store:
-    _parsed("redis://127.0.0.1/")
+async def _start_redis(stack: contextlib.AsyncExitStack) -> Store:
+    _parsed("redis://127.0.0.1/")  # names the driver to install, if it is missing
     from holdfast_jepsen.servers.redis import RedisServer
 
-    names = ("r1", "r2")
-    network = await stack.enter_async_context(ProxyNetwork(names, one_port=True))
-    servers = {}
-    for name in names:
-        port = int(network.addresses(name)[name][0].partition(":")[2])
-        servers[name] = RedisServer(port=port, before=die_with_parent_prefix())
-        await _start(servers[name], stack)
-    pair = RedisPair(network, servers, now)
-    await pair.start_replication()
-    return Store(
-        _parsed(pair.url),
-        "a primary and a replica",
-        {"failover": pair.fail_over},
-        loses_data=True,
-        turn=pair.turn,
-        backup=pair,
-        failovers=pair.failovers,
-    )
+    server = RedisServer(before=die_with_parent_prefix())
+    await start_server(server, stack)
+    return Store(_parsed(server.url), "one server", loses_data=True, backup=RedisSnapshot(server))

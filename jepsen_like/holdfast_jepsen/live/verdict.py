@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from holdfast.table.event_log import EventRecord
-from holdfast_jepsen.checker import failovers, linearizability, ordering, watches
+from holdfast_jepsen.checker import linearizability, ordering, watches
 from holdfast_jepsen.history import History
 from holdfast_jepsen.live import older_clients
 from holdfast_jepsen.live.processes import POLL_SECONDS
@@ -22,8 +22,6 @@ from holdfast_jepsen.nemesis.live_schedule import DROP_TABLES
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from holdfast_jepsen.history.history import Operation
     from holdfast_jepsen.live.cluster import LiveCluster
     from holdfast_jepsen.nemesis.schedule import Fault
@@ -79,26 +77,6 @@ def check_history(
     illegal, doubts, result.culprits = linearizability.judge(locks)
     result.violations += illegal
     result.doubts += doubts
-
-
-def check_across_failovers(result: LiveResult, happened: Sequence[failovers.Failover]) -> None:
-    """Check mutual exclusion and the limits of semaphores, except while a failover excuses a hold. Count the excused conflicts."""
-
-    def find_conflicts(history: History) -> list[str]:
-        return ordering.check_mutual_exclusion(history) + ordering.check_permit_limits(history)
-
-    history = result.history
-    violations = find_conflicts(failovers.remove_excused_times(history, happened))
-    result.violations += violations
-    if not violations:
-        overlaps, excesses = (
-            ordering.check_mutual_exclusion(history),
-            ordering.check_permit_limits(history),
-        )
-        result.facts.append(
-            f"excused until a renewal after {len(happened)} failovers: {len(overlaps)} overlaps of locks, "
-            f"{len(excesses)} permits above a limit"
-        )
 
 
 def check_activity(

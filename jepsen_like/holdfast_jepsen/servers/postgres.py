@@ -12,11 +12,14 @@ import shutil
 import subprocess
 from pathlib import Path
 from signal import SIGINT, SIGQUIT
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
 from holdfast_jepsen.servers import CannotStart, TemporaryServer, programs
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 UNPRIVILEGED: Final = "nobody"
 SUPERUSER: Final = "holdfast"
@@ -48,6 +51,12 @@ class PostgresServer(TemporaryServer):
         with self._connected() as connection:
             connection.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())
 
+    def query(self, statement: str) -> Any:
+        """Run one statement that returns one value, and return that value."""
+        with self._connected() as connection:
+            [(value,)] = connection.execute(statement.encode()).fetchall()
+            return value
+
     def _connected(self) -> psycopg.Connection[Any]:
         return psycopg.connect(
             f"postgresql://{SUPERUSER}@127.0.0.1:{self.port}/postgres", autocommit=True
@@ -63,6 +72,9 @@ class PostgresServer(TemporaryServer):
             "env": {"LC_ALL": "C", "HOME": str(self.directory), "PATH": os.environ["PATH"]},
             **who,
         }
+        self._create_data()
+
+    def _create_data(self) -> None:
         options = (
             "--auth=trust",
             "--encoding=UTF8",
@@ -82,6 +94,26 @@ class PostgresServer(TemporaryServer):
             lambda: self._connected().close(),
             psycopg.OperationalError,
         )
+
+
+class PostgresStandby(PostgresServer):
+    """An asynchronous standby, which begins as a base backup of the server at `source_port`."""
+
+    def __init__(
+        self,
+        settings: Sequence[str] = (),
+        *,
+        source_port: int,
+        port: int = 0,
+        before: Sequence[str] = (),
+    ) -> None:
+        super().__init__(settings, port=port, before=before)
+        self._source_port = source_port
+
+    def _create_data(self) -> None:
+        source = f"postgresql://{SUPERUSER}@127.0.0.1:{self._source_port}/"
+        options = ("--write-recovery-conf", "--checkpoint=fast", "--no-sync", "--dbname", source)
+        self._run(self._binaries / "pg_basebackup", "--pgdata", self.directory / "data", *options)
 
 
 def build_unprivileged_options() -> dict[str, Any]:

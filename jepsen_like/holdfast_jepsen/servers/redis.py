@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from signal import SIGTERM
+from typing import Any
 
 import redis
 
@@ -24,6 +25,11 @@ class RedisServer(TemporaryServer):
     def client(self) -> redis.Redis:
         """Return a new Redis client that does not retry. The caller must close it."""
         return redis.Redis.from_url(self.url, retry=None, decode_responses=True)
+
+    def execute(self, *command: str) -> Any:
+        """Run one command on a new connection, and return its reply."""
+        with self.client() as client:
+            return client.execute_command(*command)
 
     def empty(self) -> None:
         """Delete all keys on the server."""

@@ -41,8 +41,6 @@ ABANDONED_WAIT_SECONDS: Final = 3_600.0
 CANCEL_AFTER_SECONDS: Final = 0.7
 READ_KEYS: Final = 2
 """The number of keys that readers take. They are few, so that readers meet."""
-LONG_HOLD_SECONDS: Final = 7.0
-"""The duration of a hold that outlasts a renewal, at which its holder must learn if the store has lost it."""
 
 
 class Callers:
@@ -60,7 +58,6 @@ class Callers:
             self._wait_until_cancelled,
             self._read_in_two_tasks,
             self._hold_two_permits,
-            self._hold_permit_beyond_renewal,
         ]
         if has_records:
             self._calls += [self._run_once, self._pay]
@@ -125,15 +122,6 @@ class Callers:
 
     async def _hold_two_permits(self) -> None:
         await asyncio.gather(self._hold("permits", PERMIT), self._hold("permits", PERMIT))
-
-    async def _hold_permit_beyond_renewal(self) -> None:
-        await self._client.hold(
-            self._library,
-            ("long-permits",),
-            lambda _: asyncio.sleep(LONG_HOLD_SECONDS),
-            wait_ms=0,
-            terms=PERMIT,
-        )
 
     async def _run_once(self) -> None:
         @self._library.once("once/{order}")

@@ -141,3 +141,13 @@ def test_run_is_invalid_if_clients_do_not_look_for_revived_holds(tmp_path, store
     done = live("--store", store, *REWINDS, "--mutant", "stranded-holds", out=tmp_path)
     assert done.returncode == 1, done.stdout + done.stderr
     assert "after the callers have ended" in done.stdout
+
+
+@pytest.mark.release
+@pytest.mark.timeout(740)
+@pytest.mark.usefixtures("redis_server")
+def test_run_is_invalid_if_clients_of_redis_do_not_look_for_revived_shares(tmp_path):
+    options = ("--time", "12", "--mutant", "stranded-shares")
+    done = live("--store", "redis", *REWINDS, *options, out=tmp_path)
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert "after the callers have ended" in done.stdout

@@ -6,21 +6,21 @@ import asyncio
 import importlib.util
 import re
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 from live_runs import live
 
-import holdfast
 from holdfast import wire
 from holdfast.runtime.extras import install_command
 from holdfast.stores.address import parse_store_address
 from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.history import Belief, History, Operation
-from holdfast_jepsen.live import stores
+from holdfast_jepsen.live import redis_mutants, stores
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
-from holdfast_jepsen.live.verdict import LiveResult
+from holdfast_jepsen.live.verdict import LiveResult, check_history
 from holdfast_jepsen.live.worker import live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault
@@ -33,24 +33,6 @@ if TYPE_CHECKING:
 
 ARRIVES_SECONDS = 30.0
 """A bound for a busy machine, not a figure."""
-
-
-@pytest.mark.release
-@pytest.mark.timeout(740)
-@pytest.mark.usefixtures("redis_server")
-def test_checker_finds_a_lock_granted_twice_after_a_redis_failover(tmp_path: Path) -> None:
-    """The checker must detect that a Redis failover grants a lock twice when the promoted replica missed a grant.
-
-    The first holder notices its loss at its next renewal, so the two holders may not visibly overlap. The test therefore
-    expects a linearizability violation, not a mutual exclusion violation.
-    """
-    done = live(
-        "--store", "redis", "--nemesis", "failover", "--time", "3", "--seed", "1", out=tmp_path
-    )
-    assert done.returncode == 1, done.stdout + done.stderr
-    assert "key k0: no order explains the answers" in done.stdout
-    assert "failover=may_lose" in done.stdout
-    assert "What no lock would have done" in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.release
@@ -87,28 +69,11 @@ def test_nemesis_injects_no_faults_into_a_redis_server_supplied_by_the_user(
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"{redis_url}, whose server is left alone" in done.stdout
-    assert "failover " not in done.stdout
-
-
-@pytest.mark.release
-@pytest.mark.usefixtures("redis_server")
-async def test_failover_fault_is_skipped_if_the_replica_is_not_missing_any_grant(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """An injected Redis failover must be skipped if the replica has every grant, because it could then expose no bug."""
-    monkeypatch.setattr(stores, "GRANT_TIMEOUT_SECONDS", 0.05)
-    noted: list[str] = []
-    async with stores.run_store("redis", tmp_path, lambda: 0) as store:
-        assert not await store.faults["failover"](Fault(0, "failover", 1, 1), noted.append)
-        client = holdfast.connect(store.address.url)
-        assert await client.acquire_lock("k0")
-        await client.aclose()
-    assert noted == []
 
 
 def test_each_backend_offers_only_its_own_faults_and_an_unknown_backend_is_rejected() -> None:
-    assert live_schedule.parse_kinds(["all"], stores.fault_groups("redis")) == (
-        "failover", "pause-client", "crash-client",
+    assert live_schedule.parse_kinds(["all"], stores.fault_groups("postgresql")) == (
+        "kill", "pause", "pause-client", "crash-client",
     )  # fmt: skip
     with pytest.raises(ValueError, match="no nemesis 'kill'; there are clients, all"):
         live_schedule.parse_kinds(["kill"], stores.fault_groups("redis://somewhere"))
@@ -125,7 +90,7 @@ async def test_missing_store_dependency_gives_install_hint(
     extras = {"redis": "redis", "postgresql": "postgres", "mariadb": "mysql", "sqlite": "sql"}
     for store, extra in extras.items():
         with pytest.raises(Unavailable, match=re.escape(install_command(extra))):
-            async with stores.run_store(store, tmp_path, lambda: 0):
+            async with stores.run_store(store, tmp_path):
                 pass
 
 
@@ -162,6 +127,27 @@ def test_checker_reports_a_violation_when_two_sessions_are_granted_the_same_toke
     second = Operation("b", "acquire", ("k",), "b", 50, 51, "ok", token=7)
     [verdict] = linearizability.check(History([first, second]))
     assert (verdict.answer, verdict.culprits) == ("illegal", (second,))
+
+
+def test_check_of_a_live_run_reports_an_exceeded_limit() -> None:
+    history = History()
+    for token, name in enumerate("abc", start=1):
+        granted = Operation(name, "acquire", ("k",), name, token, token, "ok", token)
+        granted.shared, granted.limit = True, 2
+        history.operations.append(granted)
+        history.beliefs.append(Belief(name, "k", token, token, 100, False))
+    result = LiveResult(history=history)
+    check_history(result)
+    assert any("permits of k, whose limit is 2" in each for each in result.violations)
+
+
+@pytest.mark.usefixtures("redis_server")
+@pytest.mark.parametrize("mutant", redis_mutants.BY_NAME)
+def test_every_redis_mutant_finds_the_code_that_it_changes(mutant: str) -> None:
+    try:
+        redis_mutants.BY_NAME[mutant]()
+    finally:
+        mock.patch.stopall()
 
 
 async def test_proxy_routes_clients_to_new_primary() -> None:
