@@ -37,8 +37,8 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help install demo
 .PHONY: test quick generate format check docs clean
 .PHONY: setup programs gate-programs test-full test-release test-all conformance
-.PHONY: sim torture stories transactions mutants kill live soak
-.PHONY: bench bench-publish bench-harness
+.PHONY: sim torture stories transactions mutants kill live failovers soak
+.PHONY: bench bench-publish bench-harness bench-lost-grants
 .PHONY: packaging wheel lowest newest newest-postgres generated-clients day machines audit
 
 ##@ Get started
@@ -145,6 +145,9 @@ kill: $(VENV)/.ready-to-develop ## kill nodes under load 200 times, and check th
 live: $(VENV)/.ready-with-servers ## kill, pause, partition and damage real nodes for five minutes (ARGS="--nemesis all --time 600 --nodes 5")
 	$(BIN)/python -m holdfast_jepsen live $(ARGS)
 
+failovers: $(VENV)/.ready-with-servers ## check that holders keep their locks while PostgreSQL, MariaDB and Redis lose writes (ARGS="--seeds 3")
+	$(BIN)/python -m holdfast_jepsen failovers postgresql mariadb redis $(ARGS)
+
 soak: $(VENV)/.ready-to-develop ## run a mixed load with leader kills for 45 minutes; check books, rate, memory and descriptors
 	$(BIN)/python bench/soak.py $(ARGS)
 
@@ -163,6 +166,9 @@ bench-publish: ## run the whole benchmark and rewrite the figures in the manual;
 bench-harness: $(VENV)/.ready-to-develop ## measure the speed of the simulator and of the linearizability checker
 	$(BIN)/python bench/in_process/simulator.py
 	$(BIN)/python bench/in_process/checker.py
+
+bench-lost-grants: $(VENV)/.ready-with-servers ## compare Holdfast with redis-py's lock and an advisory lock under a failover
+	$(BIN)/python bench/lost_grants.py $(ARGS)
 
 ##@ Check a release
 
