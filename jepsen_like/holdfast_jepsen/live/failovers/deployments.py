@@ -37,6 +37,7 @@ MYSQL_SETTINGS: Final = (
     "log-bin=binlog",
     "relay-log=relay",
     "log-slave-updates",
+    "sync-binlog=1",  # `once` and `payment` demand it, and it is off by default on MariaDB
     "innodb-flush-method=nosync",
     "innodb-doublewrite=off",
     "loose-innodb-log-file-buffering=on",  # only MariaDB has it

@@ -220,8 +220,10 @@ class FailoverRun:
         keys = {key for job in holders for key in job.keys}
 
         def have_all_entered() -> bool:
-            calls = [each for each in self._list_calls() if each.hold and each.keys[0] in keys]
-            return len(calls) == len(holders)
+            calls = [each for each in self._list_calls() if each.keys[0] in keys]
+            if errors := [each.error for each in calls if each.error]:
+                raise Unavailable(f"a holder failed before the failover: {errors[0]}")
+            return sum(each.hold is not None for each in calls) == len(holders)
 
         await self._require("the holders did not get their keys", have_all_entered)
 
