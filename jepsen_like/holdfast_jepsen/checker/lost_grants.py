@@ -101,7 +101,7 @@ class _Reliance:
 
 def find_violations(seen: Observations) -> list[str]:
     """Return a message for each broken promise."""
-    violations = [*_find_lost_locks(seen), *find_hanging_holders(seen), *find_stuck_keys(seen)]
+    violations = [*find_lost_locks(seen), *find_hanging_holders(seen), *find_stuck_keys(seen)]
     for key, reliances in _list_reliances_by_key(seen).items():
         violations += _find_overlaps(key, reliances)
         violations += _find_falling_fences(key, reliances)
@@ -156,7 +156,8 @@ def _find_repeated_handlers(
             yield from (f"repeated handler: {key} ran in {each} after {first}" for each in again)
 
 
-def _find_lost_locks(seen: Observations) -> Iterator[str]:
+def find_lost_locks(seen: Observations) -> Iterator[str]:
+    """Report the holds of connected workers whose grant has reported a loss, or whose call has raised."""
     for call in seen.calls:
         if call.hold is None or call.worker in seen.disturbed:
             continue

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+import holdfast
 from holdfast_jepsen.command import main
 from holdfast_jepsen.live.failovers import plan as plans
 from holdfast_jepsen.live.failovers.run import run_plans
@@ -58,6 +61,19 @@ def test_holders_keep_their_locks_through_a_promotion(tmp_path):
 def test_first_seeds_are_valid(tmp_path, store):
     results = run_until_conclusive([plans.draw_plan(store, seed) for seed in range(3)], tmp_path)
     assert [(each.doubts, each.violations) for each in results] == [([], [])] * 3
+
+
+@pytest.mark.release
+@pytest.mark.timeout(740)
+@pytest.mark.usefixtures("redis_server")
+def test_run_with_a_client_that_puts_nothing_back_finds_lost_locks_and_overlaps(tmp_path):
+    client = shutil.copytree(Path(holdfast.__file__).parent, tmp_path / "client" / "holdfast")
+    with (client / "stores" / "granted_holds.py").open("a") as source:
+        source.write("GrantedHolds.find_live_holder = lambda *_: None\n")
+    [result] = asyncio.run(
+        run_plans([draw_short_plan("redis")], tmp_path, jobs=1, checkout=tmp_path)
+    )
+    assert {each.partition(":")[0] for each in result.violations} >= {"lost lock", "overlap"}
 
 
 @pytest.mark.parametrize("store", plans.STORES)

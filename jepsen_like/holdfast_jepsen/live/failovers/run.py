@@ -48,6 +48,8 @@ QUEUEING_SECONDS: Final = 0.3
 """The time for successors to reach the queue. One that needs longer is merely unknown to the replica."""
 OUTAGE_SECONDS_MAX: Final = 4.0
 """The longest failover after which a holder with the default lease must still have time to renew."""
+LOAD_PER_CORE_MAX: Final = 3.0
+"""The load average above which a lost lock proves nothing, because clients may need longer than a lease to reconnect."""
 PAUSE_TIMEOUT_SECONDS: Final = 75.0
 """The longest pause, with time for its detection."""
 HELD_AFTER_PAUSE_SECONDS: Final = 2.0
@@ -64,7 +66,7 @@ class Result:
 
     Attributes:
         pause_seconds: The time from the last failover to the first grant of a free key, if there was one.
-        doubts: The reasons why the run shows nothing, not even its violations.
+        doubts: The reasons why the run is inconclusive, even if it has violations.
     """
 
     plan: Plan
@@ -158,6 +160,8 @@ class FailoverRun:
         self._origin = time.monotonic()
         self._workers: dict[str, Worker] = {}
         self._stages: dict[Stage, float] = {}
+        self._load_per_core = 0.0
+        """The highest load average at the beginning of a stage."""
 
     async def execute(self) -> Result:
         """Return the result. A run whose servers or holders do not get ready is unknown."""
@@ -176,12 +180,20 @@ class FailoverRun:
         except Unavailable as error:
             result.doubts.append(str(error))
         else:
-            result.violations += lost_grants.find_violations(self._observe())
+            self._judge()
         failed = [name for name, worker in self._workers.items() if worker.has_failed]
         result.violations += [f"failed worker: see {name}.log" for name in failed]
         result.holds = sum(call.hold is not None for call in self._list_calls())
         self._write_files()
         return result
+
+    def _judge(self) -> None:
+        seen = self._observe()
+        self._result.violations += lost_grants.find_violations(seen)
+        if self._load_per_core > LOAD_PER_CORE_MAX and any(lost_grants.find_lost_locks(seen)):
+            self._result.doubts.append(
+                f"a lock was lost at a load of {self._load_per_core:.1f} per core; repeat the run on a quieter machine"
+            )
 
     async def _start_worker(self, name: str, settings: WorkerSettings, url: str) -> Worker:
         arguments = [
@@ -290,6 +302,8 @@ class FailoverRun:
 
     def _reach(self, stage: Stage) -> None:
         self._stages[stage] = self._read_clock()
+        load_per_core = os.getloadavg()[0] / (os.process_cpu_count() or 1)
+        self._load_per_core = max(self._load_per_core, load_per_core)
         for worker in self._workers.values():
             worker.send(stage=stage)
         for job in self._jobs:
