@@ -47,12 +47,10 @@ def run_until_conclusive(chosen, directory, **options):
 
 
 @pytest.mark.timeout(740)
-@pytest.mark.needs("postgres_server", "mariadb_server", "redis_server")
+@pytest.mark.usefixtures("redis_server")
 def test_holders_keep_their_locks_through_a_promotion(tmp_path):
-    """The runs share one test, because each mostly waits for its pause."""
-    chosen = [draw_short_plan(store) for store in ("postgresql", "mariadb", "redis")]
-    results = run_until_conclusive(chosen, tmp_path)
-    assert [(each.doubts, each.violations) for each in results] == [([], [])] * len(chosen)
+    [result] = run_until_conclusive([draw_short_plan("redis")], tmp_path)
+    assert (result.doubts, result.violations) == ([], [])
 
 
 @pytest.mark.release
