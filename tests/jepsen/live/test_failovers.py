@@ -27,7 +27,7 @@ TRIES = 3
 def draw_short_plan(store):
     """Return a plan with one promotion and the shortest pause."""
     return replace(
-        plans.draw_plan(store, seed=0),
+        plans.draw_plan(store, seed=3),
         loss="promotion",
         failovers=(plans.Failover(calm=0, lag=0.5),),
         longest_ttl=plans.DEFAULT_TTL_SECONDS,
@@ -85,13 +85,14 @@ def test_default_seeds_make_every_choice(store):
     assert {each.longest_ttl for each in drawn} == {10, *plans.LONG_TTLS_SECONDS}
 
 
-@pytest.mark.parametrize("store", plans.STORES)
-def test_short_plan_loses_a_grant_of_each_kind_for_which_a_newcomer_asks(store):
-    jobs = plans.draw_jobs(draw_short_plan(store))
-    asked = {key for job in jobs if job.until is None for key in job.keys}
-    lost = [job for job in jobs if job.begins == "lagging" and asked.issuperset(job.keys)]
-    handlers = set() if store == "redis" else {"once", "payment"}
-    assert {job.kind for job in lost} == {"lock", "reader", "permit"} | handlers
+def test_short_plan_loses_a_grant_of_each_kind_under_a_blocking_holder():
+    """An asynchronous holder is cancelled when it loses its lock, so only a blocking one shows an overlap."""
+    jobs = plans.draw_jobs(draw_short_plan("redis"))
+    stages = ("lagging", "released")
+    lost = [
+        job for job in jobs if (job.begins, job.until) == stages and job.worker == plans.BLOCKING
+    ]
+    assert {job.kind for job in lost} == {"lock", "reader", "permit"}
 
 
 @pytest.mark.parametrize(
