@@ -95,9 +95,9 @@ class Worker:
         """The version of the worker's client, once the worker is ready."""
 
     @property
-    def has_failed(self) -> bool:
-        """Return whether the process has ended by itself."""
-        return self._killed_at is None and self._process.returncode is not None
+    def failure(self) -> int | None:
+        """Return the exit code if the process has ended by itself. A negative one is the number of a signal."""
+        return self._process.returncode if self._killed_at is None else None
 
     def list_calls(self) -> list[Call]:
         """Return the calls. A hold that the worker had when it was killed ends at that time."""
@@ -112,14 +112,15 @@ class Worker:
     def send(self, **order: object) -> None:
         """Send an order, unless the process has ended."""
         assert self._process.stdin is not None
-        if self._killed_at is None and not self.has_failed:
+        if self._killed_at is None and self.failure is None:
             self._process.stdin.write(f"{json.dumps(order)}\n".encode())
 
     async def freeze(self, seconds: float) -> None:
         """Stop the process for a while."""
-        self._process.send_signal(signal.SIGSTOP)
-        await asyncio.sleep(seconds)
-        self._process.send_signal(signal.SIGCONT)
+        with contextlib.suppress(ProcessLookupError):  # the run reports a worker that has failed
+            self._process.send_signal(signal.SIGSTOP)
+            await asyncio.sleep(seconds)
+            self._process.send_signal(signal.SIGCONT)
 
     async def kill(self) -> None:
         """Kill the process, and read its last reports."""
@@ -181,8 +182,10 @@ class FailoverRun:
             result.doubts.append(str(error))
         else:
             self._judge()
-        failed = [name for name, worker in self._workers.items() if worker.has_failed]
-        result.violations += [f"failed worker: see {name}.log" for name in failed]
+        for name, worker in self._workers.items():
+            if (code := worker.failure) is not None:
+                result.violations.append(f"failed worker: {name} ended with {code}; see {name}.log")
+                result.doubts.clear()  # the failure is certain, and explains them
         result.holds = sum(call.hold is not None for call in self._list_calls())
         self._write_files()
         return result

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import faulthandler
 import itertools
 import json
 import logging
@@ -221,6 +222,7 @@ def main() -> None:
     parser.add_argument(
         "--origin", type=float, required=True, help="the run's start, by `time.monotonic`"
     )
+    faulthandler.enable()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     with asyncio.Runner() as runner:
         try:
