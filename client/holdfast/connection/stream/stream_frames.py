@@ -122,6 +122,7 @@ class _EntryHead(msgspec.Struct, array_like=True):
     call: int
 
 
+_decode_head: Final = msgspec.msgpack.Decoder(_EntryHead).decode
 _decode_one_entry: Final = msgspec.msgpack.Decoder(entries.AnyNodeEntry).decode
 _decode_entries: Final = msgspec.msgpack.Decoder(list[entries.AnyNodeEntry]).decode
 _KNOWN_KINDS: Final = [each.__struct_config__.tag for each in get_args(entries.AnyNodeEntry)]
@@ -142,7 +143,7 @@ def _decode_entry(raw: msgspec.Raw) -> Entry:
     try:
         entry: Entry = _decode_one_entry(raw)
     except msgspec.ValidationError as error:
-        head = msgspec.msgpack.decode(raw, type=_EntryHead)
+        head = _decode_head(raw)
         return UnreadableEntry(head.call, str(error), head.kind in _KNOWN_KINDS)
     return entry
 

@@ -21,9 +21,10 @@ functions and under `TYPE_CHECKING`. `lint-imports` and tests/client/test_import
 
 The ledger may use any module that does not lead to `schema/tables.py`. So that it can, no `__init__.py` here imports a module.
 
-docs/internals/sql-store.md explains the design. Two mistakes are possible in every part:
+docs/internals/sql-store.md explains the design. Three mistakes are possible in every part:
 * A branch on the kind of database scatters that database over the store, and the next database silently takes one of the
   branches. Add a method to `Dialect` instead, and override it in the database's folder.
 * A new column, table or stored value can break the workers of the previous release, which share the tables. And the rows of every
   release must stay readable. `schema/tables.py` says what to do.
+* Two threads that first decode a struct type together crash the process (`wire.prepare_structs`). Build its decoder at import.
 """

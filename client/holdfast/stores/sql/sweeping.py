@@ -33,7 +33,7 @@ from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.losses.inspection import has_rows
 from holdfast.stores.sql.schema.tables import locks, now_ms, requests, store
-from holdfast.wire import MS_PER_SECOND
+from holdfast.wire import MS_PER_SECOND, prepare_structs
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -332,3 +332,6 @@ def _write_progress(connection: Connection, progress: Progress) -> None:
     row = {"session": PROGRESS_SESSION, "request_id": 0, "names": "[]", "state": "done"}
     row["outcome"] = msgspec.json.encode(progress).decode()
     connection.execute(get_dialect(connection).build_upsert(requests, row, "outcome"))
+
+
+prepare_structs(Progress)

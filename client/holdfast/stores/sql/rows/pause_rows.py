@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from holdfast.stores.sql.losses.markers import Marker
 
+_decode: Final = msgspec.json.Decoder(Pause).decode
 _REMEDY: Final = (
     ". If no holder from before the loss is left, `holdfast verification end --reason TEXT --operator NAME` ends the pause and "
     "the verification period"
@@ -40,7 +41,7 @@ def read_pause(connection: Connection, marker: Marker) -> Pause | None:
     if marker.loss_ms is None:
         return None
     text = connection.scalar(select(requests.c.outcome).where(is_reserved_row(requests, PAUSE_ROW)))
-    stored = None if text is None else msgspec.json.decode(text, type=Pause)
+    stored = None if text is None else _decode(text)
     if marker.is_loss_unlikely or (stored is not None and stored.ends_ms > marker.loss_ms):
         return stored
     reason = "`holdfast verification` shows the cause"

@@ -7,7 +7,7 @@ Invariant: a transaction locks this row only after its rows in `holdfast_locks`,
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from sqlalchemy import select
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from holdfast.table.once.verification import Periods
     from holdfast.table.operations import SetVerification
 
+_DECODER: Final = msgspec.json.Decoder(dict[str, VerificationPeriod])
+
 
 def decode_periods(connection: Connection, stored: str) -> Periods:
     """Decode the verification periods in `stored`. Raise `LossSuspected` if the store may have lost data since its last check."""
@@ -40,7 +42,7 @@ def decode_periods(connection: Connection, stored: str) -> Periods:
 
 @lru_cache(maxsize=16)
 def _decode(periods: str) -> Periods:
-    return msgspec.json.decode(periods, type=dict[str, VerificationPeriod])
+    return _DECODER.decode(periods)
 
 
 def read_periods(connection: Connection) -> tuple[Periods, int]:

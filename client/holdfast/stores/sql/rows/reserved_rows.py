@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import sqlalchemy as sa
@@ -21,6 +21,8 @@ from holdfast.stores.sql.schema.tables import requests
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
+_decode_marker: Final = msgspec.json.Decoder(Marker).decode
+
 
 def write_reserved_row(connection: Connection, number: int, /, **values: object) -> None:
     """Write `values` to the store's metadata row `number`, which is created if necessary, and stays locked."""
@@ -35,7 +37,7 @@ def read_marker(connection: Connection) -> StoredMarker | None:
     row = connection.execute(query.where(is_reserved_row(requests, MARKER_ROW))).first()
     if row is None:
         return None
-    marker = msgspec.json.decode(row[0], type=Marker)
+    marker = _decode_marker(row[0])
     return StoredMarker(marker, is_copy=row[1] != marker.writer)
 
 
