@@ -26,6 +26,7 @@ from holdfast.runtime.logs import log
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.direct_calls import DirectCalls
+from holdfast.stores.pauses import Paused, RunningPause
 from holdfast.stores.reclaiming import Reclaim, StoreRenewal
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import (
@@ -75,7 +76,6 @@ if TYPE_CHECKING:
     from holdfast.protocol.claims import Claims, ListClaimsBody
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.pauses import RunningPause
     from holdfast.stores.store_address import StoreAddress
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Granted
@@ -109,6 +109,8 @@ class SqlStore(Store):
         self._pools_left = itertools.count(len(pools) - 1, -1)  # counts down as each one ends
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
+        self._has_met_pause = False
+        """Whether an acquire was refused because of a pause that has not been seen to end."""
         self._first_tries = FirstTries(self._database, self._work)
         self._recovery = Recovery(self._database, self._renewals, self.granted, clock)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
@@ -159,6 +161,9 @@ class SqlStore(Store):
         async def decide(work: Callable[[], PollResult | Refusal]) -> PollResult:
             try:
                 outcome = await self._work.submit(work)
+            except Paused:
+                self._has_met_pause = True
+                raise
             except DiskFull as full:
                 if request.attempt is None:
                     raise
@@ -185,6 +190,9 @@ class SqlStore(Store):
         return granted
 
     def _poll(self, request: StoreAcquireRequest, first: bool) -> PollResult | Refusal:
+        if self._has_met_pause and request.attempt is None:  # an attempt may find its key done
+            self._transact(acquires.require_no_pause, request.keys, read_only=True)
+            self._has_met_pause = False
         if first and request.mode != "shared" and self._wakes.find_event(request) is None:
             return self._transact(self._first_tries.acquire, request, keeps_connection=True)
         return self._transact(acquires.acquire, request, first, keeps_connection=True)

@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from holdfast.stores import base
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import endings
+from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, first_value, send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import (
@@ -183,6 +184,13 @@ def acquire(
         wait = {"some_keys": request.keys, "a_number": number, "a_wait_ms": request.wait_ms}
         send(connection, EXTEND_WAIT, wait)
     return _continue_wait(connection, request, number, blockers)
+
+
+def require_no_pause(connection: Connection, keys: Sequence[str]) -> None:
+    """Raise `Paused` if grants of `keys` pause. Unlike `acquire`, this locks no row for which a holder would have to wait."""
+    checked = pause_rows.get_checked_pause(connection)
+    if pause := pause_rows.find_running_pause(connection, checked, read_clock_ms(connection), keys):
+        raise pause_rows.build_refusal(pause)
 
 
 def _find_refusal_in_pause(
