@@ -20,6 +20,7 @@ from holdfast.stores.base import (
     DoneResult,
     StoreAcquireRequest,
 )
+from holdfast.stores.pauses import Pause
 from holdfast.stores.sql.calls import (
     acquires,
     endings,
@@ -32,7 +33,7 @@ from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.dialect.fast_conditions import ACKNOWLEDGED_MAX
 from holdfast.stores.sql.dialect.fast_path import is_plain_request
 from holdfast.stores.sql.first_tries import FirstTries
-from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS
+from holdfast.stores.sql.losses.markers import CHECKED_PAUSE
 from holdfast.stores.sql.runner.batches import run_batch
 from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
@@ -116,7 +117,7 @@ def change_session(**values):
 
 
 def note_recent_loss(connection):
-    connection.info[CHECKED_PAUSE_MS] = reads.read_clock_ms(connection)
+    connection.info[CHECKED_PAUSE] = Pause(reads.read_clock_ms(connection) + 60_000, "a loss", 1)
 
 
 CLEAN = {

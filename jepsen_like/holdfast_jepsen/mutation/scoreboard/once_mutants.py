@@ -86,5 +86,5 @@ ONCE_MUTANTS: Final = (
     _mutant("restore-unverified", "a restore starts no verification period",
             (incarnations, "start_period_after_restore", lambda state: None), workload=UNVERIFIED),
     _mutant("verify-leaves-doubt", "a verifying first attempt is not granted as a lookup",
-            (verification, "set_first_stage", Edit("if is_lookup", "if is_lookup and hold.doubt"))),
+            (verification, "choose_first_stage", Edit("if is_lookup", "if is_lookup and hold.doubt"))),
 )  # fmt: skip
