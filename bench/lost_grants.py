@@ -22,6 +22,7 @@ import contextlib
 import logging
 import math
 import statistics
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -33,6 +34,7 @@ import redis
 
 import holdfast
 from holdfast_jepsen.live.failovers.deployments import deploy
+from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.rng import Rng
 
 if TYPE_CHECKING:
@@ -93,14 +95,17 @@ class RedisPyLock:
         self._lock = self._client.lock(key, timeout=TTL_SECONDS, thread_local=False)
 
     def try_acquire(self) -> bool:
-        return self._lock.acquire(blocking=False)
+        try:
+            return self._lock.acquire(blocking=False)
+        except redis.ConnectionError, redis.TimeoutError:
+            return False
 
     def check(self) -> bool:
         try:
             self._lock.reacquire()
         except redis.exceptions.LockNotOwnedError:
             return False
-        except redis.ConnectionError:
+        except redis.ConnectionError, redis.TimeoutError:
             pass  # the lease outlasts the next check
         return True
 
@@ -223,13 +228,17 @@ async def run_trial(store: str, seed: int) -> list[Outcome]:
 
 
 async def run_trials(trials: int, jobs: int) -> list[Outcome]:
-    """Run the trials of both stores, `jobs` at a time."""
+    """Run the trials of both stores, `jobs` at a time. A trial that ends in an error is reported, and not counted."""
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(jobs * THREADS_PER_TRIAL))
     places = asyncio.Semaphore(jobs)
 
     async def run(store: str, seed: int) -> list[Outcome]:
         async with places:
-            return await run_trial(store, seed)
+            try:
+                return await run_trial(store, seed)
+            except (Unavailable, redis.RedisError, psycopg.Error, holdfast.HoldfastError) as error:
+                print(f"trial {seed} on {store} is left out: {error!r}", file=sys.stderr)
+                return []
 
     runs = await asyncio.gather(*(run(store, seed) for seed in range(trials) for store in LOCKS))
     return [outcome for each in runs for outcome in each]
@@ -244,6 +253,8 @@ def format_table(outcomes: list[Outcome]) -> str:
     for name in (name for locks in LOCKS.values() for name in locks):
         for key, granted in ((LOST_KEY, "during the lag"), (REPLICATED_KEY, "before the lag")):
             rows = [each for each in outcomes if (each.lock, each.key) == (name, key)]
+            if not rows:
+                continue
             pauses = [each.pause_seconds for each in rows]
             cells = (
                 name,
