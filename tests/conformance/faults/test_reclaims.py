@@ -62,12 +62,12 @@ class Outage:
         with create_engine(to_sqlalchemy_url(self._address), poolclass=NullPool).begin() as line:
             line.exec_driver_sql(statement)
 
-    async def change_server(self):
-        """Leave a sign of a loss that every client sees, and let a newcomer find it."""
+    async def change_server(self, finder=None):
+        """Leave a sign of a loss that every client sees at its next grant, and let the client `finder` or the operator find it."""
         self._act(
             lambda it: it.hset(PREFIX + PAUSE_ROW, "run", "other"), "DROP TABLE holdfast_queue"
         )
-        newcomer = Raw(self._operator)
+        newcomer = Raw(finder or self._operator)
         refused = await newcomer.acquire(await newcomer.session(ttl=1.0), "conformance/any")
         assert "grants no lock for another" in refused.body["detail"]
 
@@ -366,7 +366,7 @@ async def test_wait_that_ends_in_the_pause_goes_on_after_it(outage, new_worker, 
     worker = new_worker(timeout=60.0)
     requester = (await worker.lock(f"{key}/other").acquire())._hold.session.requester
     admission = requester.admission
-    await outage.change_server()
+    await outage.change_server(worker)
     waiting = asyncio.ensure_future(worker.acquire_lock(key, wait=1.0))
     await until(lambda: admission.measure_pause(since=0.0) > 1.6)
     admission.note_pause(requester.clock.now(), 30.0)  # the test need not hurry afterwards

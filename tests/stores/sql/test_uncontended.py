@@ -83,7 +83,7 @@ def force(connection):
 
 def expire(connection):
     hold(connection)
-    session_calls.expire_session(connection, "other")
+    connection.execute(sa.update(sessions).where(sessions.c.id == "other").values(ended="expired"))
 
 
 def expire_and_give_back(connection):
