@@ -177,13 +177,17 @@ def find_hanging_holders(seen: Observations) -> Iterator[str]:
 
 
 def find_stuck_keys(seen: Observations) -> Iterator[str]:
-    """Report the keys that no new call got in the end. A handler of a disturbed worker may leave its key in doubt."""
+    """Report the keys that no new call got in the end. A key that may rightly be in doubt is exempt."""
     served = [each for each in seen.calls if each.asked > seen.released and each.has_succeeded]
-    in_doubt = [
-        each for each in seen.calls if each.kind in HANDLERS and each.worker in seen.disturbed
-    ]
+    in_doubt = [each for each in seen.calls if _may_leave_doubt(each, seen)]
     settled = {key for each in (*served, *in_doubt) for key in each.keys}
     for key in sorted({key for each in seen.calls for key in each.keys} - settled):
         errors = [each.error for each in seen.calls if key in each.keys and each.error]
         last = errors[-1] if errors else "none"
         yield f"stuck key: no call for {key} succeeded after the holders had left; the last error: {last}"
+
+
+def _may_leave_doubt(call: Call, seen: Observations) -> bool:
+    """Return whether `call` is a handler's whose worker was disturbed, or whose stored result a later failover may have lost."""
+    may_lack_result = call.hold is not None and call.hold.ended < max(seen.failovers)
+    return call.kind in HANDLERS and (call.worker in seen.disturbed or may_lack_result)

@@ -123,3 +123,7 @@ def test_call_of_a_connected_holder_must_end(worker, violations):
 def test_grants_must_resume_unless_a_disturbed_handler_left_a_doubt(worker, kind, violations):
     refused = Call("late", kind, ("k",), asked=31, answered=32, error="NotAcquired: held")
     assert judge(hold(worker, 5, 12, 1, kind), refused, resumed=()) == violations
+
+
+def test_key_may_be_in_doubt_if_a_second_failover_has_lost_its_result():
+    assert judge(hold("a", 5, 12, 1, "once"), failovers=(10, 15), resumed=()) == []
