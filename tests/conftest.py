@@ -8,6 +8,7 @@ Every run tries the same examples, here as in CI. `--hypothesis-seed=NUMBER` tri
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Generator
 
 import pytest
@@ -74,6 +75,13 @@ def _choose_sql_paths(pytestconfig: pytest.Config) -> Generator[None]:
 def _forget_loops_closed_by_hand() -> None:
     """Keep an earlier test that has closed an event loop by hand from moving this test's Redis connections to another thread."""
     private_loop._closes_loops_by_hand = False
+
+
+@pytest.fixture(autouse=True)
+def _forget_blocks_left_open() -> None:
+    """Keep this test's transactions from running under a lock whose block an earlier test has left open on purpose."""
+    if (uses := sys.modules.get("holdfast.transactions.uses")) is not None:
+        uses._newest.set(None)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -14,8 +14,7 @@ import pytest
 import redis
 from redis.crc import key_slot
 
-from holdfast.stores.redis.functions import PAUSE_ROW, PREFIX
-from holdfast.stores.redis.pauses import FIRST_GRANT_SECONDS
+from holdfast.stores.redis.functions import PREFIX
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.servers.redis import RedisServer, ValkeyServer
 from holdfast_jepsen.servers.redis_cluster import run_cluster_command, run_redis_cluster
@@ -27,6 +26,9 @@ if TYPE_CHECKING:
 
 GIVEN: Final = "HOLDFAST_TEST_REDIS"
 SLOT: Final = key_slot(PREFIX.encode())
+# These are not imported, because `tools/compare_programs.py` loads this module beside the previous release.
+FIRST_GRANT_SECONDS: Final = 5
+PAUSE_ROW: Final = "s:!store"
 
 
 def wait_until_granting(server: RedisServer) -> None:

@@ -370,6 +370,7 @@ async def test_random_locks_shares_and_waits_give_the_responses_of_the_lock_tabl
                     each.task.cancel()
                 await asyncio.gather(*(each.task for each in walk.waiters), return_exceptions=True)
     kinds = {each.decode().removeprefix(PREFIX).partition(":")[0] for each in server.scan_iter()}
-    assert kinds == {"clock", "token", "number", "horizon", "ended", "k", "es"}
+    assert kinds == {"clock", "token", "number", "horizon", "ended", "k", "es", "s"}
+    assert server.keys(f"{PREFIX}s:*") == [f"{PREFIX}s:!store".encode()]
     if seed in GATE_SEEDS:
         assert STATES_TO_MEET - walk.met == set()
