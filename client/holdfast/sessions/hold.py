@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, cast
 from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import describe_keys
-from holdfast.runtime.clock import BootClock
 from holdfast.runtime.forks import count_forks
 from holdfast.sessions.handover import END, Handover
 from holdfast.sessions.reentries import is_block
@@ -560,6 +559,8 @@ class ClientHold(Handover):
 
     def build_released_copy_without_session(self) -> ClientHold:
         """Return what `build_released_copy` does, but with no reference to the client."""
+        from holdfast.runtime.clock import BootClock  # it loads asyncio, which this module must not
+
         copy = self.build_released_copy()
         copy.session, copy.original, copy._clock = cast("HoldSession", None), None, BootClock()  # noqa: SLF001 - its own class
         return copy
