@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 from sqlalchemy import BigInteger, bindparam, delete, func, insert, select, update
 
+from holdfast.stores.pauses import PAUSE_MS_MAX
 from holdfast.stores.sql.connections.pipeline import first_row, send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import key_rows, shares
@@ -98,6 +99,8 @@ class Group:
         """Return whether this is a group of readers from before `pause` that no member has confirmed since."""
         if pause is None or self.details.limit is not None:
             return False
+        if any(each.deadline_ms > pause.ends_ms + PAUSE_MS_MAX for each in self.leases):
+            return False  # new readers wait no longer than for a second pause
         return max(self.details.token, self.confirmed_in) < pause.token
 
     def without(self, lost: Sequence[Lease]) -> Group:
