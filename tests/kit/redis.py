@@ -37,6 +37,12 @@ def wait_until_granting(server: RedisServer) -> None:
         block_until(lambda: client.info("server")["uptime_in_seconds"] >= FIRST_GRANT_SECONDS)
 
 
+def skip_first_wait(server: RedisServer) -> None:
+    """Let a new server grant locks at once, by telling the store that it has seen this run before."""
+    with server.client() as client:
+        client.hset(PREFIX + PAUSE_ROW, "run", client.info("server")["run_id"])
+
+
 def end_pause(server: redis.Redis) -> None:
     """End the pause in which the store grants nothing."""
     server.hset(PREFIX + PAUSE_ROW, "ends", server.time()[0] * 1000)

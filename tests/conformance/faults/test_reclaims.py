@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import re
 
 import pytest
 import redis
@@ -63,13 +64,16 @@ class Outage:
             line.exec_driver_sql(statement)
 
     async def change_server(self, finder=None):
-        """Leave a sign of a loss that every client sees at its next grant, and let the client `finder` or the operator find it."""
+        """Leave a sign of a loss that every client sees at its next grant, and let the client `finder` or the operator find it.
+
+        Return the seconds of the pause.
+        """
         self._act(
             lambda it: it.hset(PREFIX + PAUSE_ROW, "run", "other"), "DROP TABLE holdfast_queue"
         )
         newcomer = Raw(finder or self._operator)
-        refused = await newcomer.acquire(await newcomer.session(ttl=1.0), "conformance/any")
-        assert "grants no lock for another" in refused.body["detail"]
+        refused = await newcomer.acquire(await newcomer.session(ttl=6.0), "conformance/any")
+        return float(re.search(r"grants no lock for another ([\d.]+) s", refused.body["detail"])[1])
 
     def expire_sessions(self):
         self._act(
@@ -98,7 +102,7 @@ class Outage:
 
 @pytest.fixture
 async def outage(address, clients, monkeypatch):
-    async with (operator := clients(ttl=1.0)).lock("conformance/first", wait=30.0):
+    async with (operator := clients(ttl=6.0)).lock("conformance/first", wait=30.0):
         pass
     return Outage(address, operator, monkeypatch)
 
@@ -173,8 +177,7 @@ async def test_caller_in_the_pause_gets_an_error_with_the_cause_and_never_false(
 @pytest.mark.parametrize(("ttl", "seconds"), [(1.0, 10), (86_400.0, 60)])
 async def test_pause_is_bounded_whatever_the_leases(outage, new_worker, key, ttl, seconds):
     await Raw(new_worker()).session(ttl)
-    await outage.change_server()
-    assert seconds - 8 < (await outage.read_pause())["left_ms"] / 1000 <= seconds
+    assert seconds - 4 < await outage.change_server() <= seconds
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -24,6 +24,7 @@ from holdfast.stores.redis.functions import PREFIX
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.servers.redis import RedisServer
 from kit.proxy import Proxy
+from kit.redis import end_pause, skip_first_wait
 from kit.requirements import cannot_run
 from kit.waiting import block_until, until
 
@@ -50,6 +51,7 @@ def server(external_programs: None) -> Iterator[RedisServer]:
             started = stack.enter_context(RedisServer())
         except (CannotStart, OSError) as error:
             cannot_run("redis", str(error))
+        skip_first_wait(started)
         yield started
 
 
@@ -98,6 +100,7 @@ async def test_eviction_policy_is_checked_again_when_the_server_has_lost_the_ses
 ) -> None:
     client = connect(ttl=3600.0)
     assert await client.acquire_lock("warm")
+    assert await client.release_lock("warm")
     admin.flushall()
     admin.config_set("maxmemory-policy", "allkeys-lru")
     with pytest.raises(holdfast.Unsuitable, match="allkeys-lru"):
@@ -141,7 +144,7 @@ async def test_holder_detects_deleted_lock_key_at_next_renewal(
 
     time 0: a lock is held, and its Redis key is deleted
     time 1: a second client gets the lock
-    time 2: the first client renews and learns of the loss
+    time 2: the first client renews, cannot put its lock back, and learns of the loss
     time 3: the first client's session ends, and the second client still holds the lock
     """
     renewals: list[float] = []
@@ -154,6 +157,7 @@ async def test_holder_detects_deleted_lock_key_at_next_renewal(
         await lost
         assert len(renewals) <= seen + 1  # one may have been on its way
         await first.aclose()
+        end_pause(admin)
         # Each call makes the server end the sessions that have expired.
         await until(
             lambda: connect().read_lock("k"), lambda _: admin.zcard(f"{PREFIX}deadlines") <= 1
@@ -161,18 +165,29 @@ async def test_holder_detects_deleted_lock_key_at_next_renewal(
         assert not await connect().acquire_lock("k")
 
 
-async def test_fences_keep_rising_after_empty_restart(
+async def _read_fence_after_pause(admin: redis.Redis, client: holdfast.AsyncClient) -> int:
+    """Ask for a free key, end the pause that the request meets, and return the fence."""
+    taking = asyncio.ensure_future(client.lock("next").acquire())
+    assert await until(client.status, lambda status: status.pause or taking.done())
+    assert not taking.done()
+    end_pause(admin)
+    return (await taking).fence
+
+
+async def test_empty_restart_without_a_holder_costs_only_the_first_wait_and_fences_keep_rising(
     server: RedisServer, connect: Connect
 ) -> None:
     client = connect()
-    lost, fence = await _held_until_lost(client, "k")
+    async with client.lock("k") as before:
+        pass
     await asyncio.to_thread(server.kill)
     await asyncio.to_thread(server.start)
-    await lost
     async with client.lock("k") as grant:
-        assert grant.fence > fence
+        assert grant.fence > before.fence
         assert grant.previous is None
-        assert grant.previous_horizon >= fence  # nothing is known of the holds up to there
+        assert grant.previous_horizon >= before.fence  # nothing is known of the holds up to there
+    with server.client() as admin:
+        assert not admin.hexists(f"{PREFIX}s:!store", "token")
 
 
 async def test_fences_keep_rising_after_flushall(admin: redis.Redis, connect: Connect) -> None:
@@ -186,25 +201,16 @@ async def test_fences_keep_rising_after_flushall(admin: redis.Redis, connect: Co
 async def test_restart_from_stale_snapshot_never_reuses_fence(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """If Redis restarts from an outdated snapshot, the next fencing token must still be higher than all earlier ones.
-
-    The snapshot contains a client's lease, but not the lock that the client took later. The client must notice that the
-    lock is gone, although its lease still exists.
-    """
-    client = connect(ttl=20.0)
-    assert await client.acquire_lock("other")
+    """If Redis restarts from an outdated snapshot, the next fencing token must still be higher than all earlier ones."""
+    client = connect()
     admin.save()
     fences = []
     for _ in range(3):
         async with client.lock("k") as grant:
             fences.append(grant.fence)
-    lost, fence = await _held_until_lost(client, "k")
-    fences.append(fence)
     await asyncio.to_thread(server.kill)
     await asyncio.to_thread(server.start)
-    async with connect().lock("k") as next_grant:
-        assert next_grant.fence > max(fences)
-        await lost
+    assert await _read_fence_after_pause(admin, connect()) > max(fences)
 
 
 async def test_promoted_lagging_replica_never_reuses_fence(
@@ -214,7 +220,7 @@ async def test_promoted_lagging_replica_never_reuses_fence(
 
     time 0: a replica falls behind, and the primary grants a lock
     time 1: the replica is promoted, and the clients' Redis address now leads to it
-    time 2: the new primary grants the same lock with a higher token, and the first holder loses its lock
+    time 2: the new primary pauses, and the holder puts its lock back. The next grant has a higher token
     """
     with RedisServer() as replica, replica.client() as other:
         other.replicaof("127.0.0.1", str(server.port))
@@ -225,11 +231,10 @@ async def test_promoted_lagging_replica_never_reuses_fence(
             assert await client.acquire_lock("other")
             assert admin.wait(1, 10_000) == 1
             other.replicaof("NO", "ONE")
-            lost, fence = await _held_until_lost(client, "k")
-            address.lead_to(replica.port)
-            async with connect(url).lock("k") as grant:
-                assert grant.fence > fence
-                await lost
+            async with client.lock("k") as grant:
+                address.lead_to(replica.port)
+                await until(lambda: other.hget(f"{PREFIX}k:k", "token") == str(grant.token))
+                assert await _read_fence_after_pause(other, connect(url)) > grant.fence
 
 
 async def test_client_reconnects_to_new_primary_after_demotion(
@@ -464,18 +469,6 @@ async def _held_until_lost(
     return lost, await has_it
 
 
-async def test_block_raises_at_its_end_if_redis_has_lost_its_data_since_the_last_renewal(
-    admin: redis.Redis, connect: Connect
-) -> None:
-    lost: list[holdfast.Grant] = []
-
-    with pytest.raises(holdfast.LockLost, match="had ended before its release"):
-        async with connect(ttl=300).lock("k", on_lost=lost.append):
-            admin.flushall()
-
-    assert [each.lost_code for each in lost] == [holdfast.LossCode.SESSION_ENDED]
-
-
 async def test_block_raises_at_its_end_if_redis_has_lost_only_the_key_of_its_lock(
     admin: redis.Redis, connect: Connect
 ) -> None:
@@ -488,6 +481,7 @@ async def test_block_raises_at_its_end_if_redis_has_lost_only_the_key_of_its_loc
     with pytest.raises(holdfast.LockLost, match="had ended before its release"):
         await lock.release()
 
+    end_pause(admin)
     assert await second.acquire_lock("other")
     assert await second.release_lock("k")
 
