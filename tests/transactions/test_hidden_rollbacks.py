@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import gc
 import weakref
 from contextlib import nullcontext, suppress
@@ -13,7 +14,9 @@ from django.db import transaction
 from psycopg import sql
 from sqlalchemy.orm import Session
 
+from holdfast.transactions import handlers
 from holdfast.transactions.sqlalchemy import tracking
+from holdfast.transactions.sqlalchemy.handler_writes import HandlerWrites
 from kit.waiting import block_until
 
 from .test_transactions import (
@@ -238,6 +241,16 @@ def test_session_that_begins_the_transaction_of_its_connection_stores_at_its_com
     with shop.database.engine.connect() as connection:
         call_in_session(define_with_session(shop), connection)
         assert shop.state() == "done"
+
+
+def test_handler_whose_end_an_interrupt_has_skipped_keeps_no_watch():
+    def enter_without_exit():
+        HandlerWrites(()).watch().__enter__()
+        entry = handlers.running_handler.get()
+        handlers.running_handlers.discard(entry)
+        return entry.list_watches()
+
+    assert contextvars.copy_context().run(enter_without_exit) == []
 
 
 @only_alchemy

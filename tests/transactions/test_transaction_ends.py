@@ -314,7 +314,7 @@ def test_close_on_a_lost_connection_frees_the_key_and_the_connections(postgres_u
         cluster.advance_sync(1)
         assert describe(hf.read_lock("k")) == "failed"
         if has == "a second database":
-            # The transaction and its watch need a collection each, and `gc.collect` does nothing while another thread collects.
+            # The transaction and its watch need a collection each.
             block_until(gc.collect, lambda _: second() is None)
         session.close()
 

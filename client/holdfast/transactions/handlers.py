@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -67,10 +68,13 @@ class HandlerWatch(Protocol):
 
 
 class RunningHandler:
-    """The entry of one run of a user's function in a context. A copy of that context may live on, so the end empties it."""
+    """The entry of one run of a user's function in a context. A copy of that context may live on, so the end empties it.
+
+    An interrupt can skip that end. So only the call keeps the watch alive, and with it the connections that it has seen.
+    """
 
     def __init__(self, watch: HandlerWatch) -> None:
-        self._watch: HandlerWatch | None = watch
+        self._watch: weakref.ref[HandlerWatch] | None = weakref.ref(watch)
         self._previous: RunningHandler | None = None
         outer = running_handler.get()
         self._outer: list[RunningHandler] = [] if outer is None else outer._list_running()  # noqa: SLF001 - the same class
@@ -86,12 +90,16 @@ class RunningHandler:
         self._watch = self._previous = None
         running_handlers.discard(self)
 
+    def find_watch(self) -> HandlerWatch | None:
+        """Return the watch, if the function is still running."""
+        return None if (reference := self._watch) is None else reference()
+
     def _list_running(self) -> list[RunningHandler]:
-        return [each for each in (self, *self._outer) if each._watch is not None]  # noqa: SLF001 - the same class
+        return [each for each in (self, *self._outer) if each.find_watch() is not None]
 
     def list_watches(self) -> list[HandlerWatch]:
         """Return the watches of this handler and of those around it, as far as they are still running."""
-        return [it for each in (self, *self._outer) if (it := each._watch) is not None]  # noqa: SLF001 - the same class
+        return [it for each in (self, *self._outer) if (it := each.find_watch()) is not None]
 
 
 running_handlers: Final[set[RunningHandler]] = set()
