@@ -8,7 +8,7 @@ Every run tries the same examples, here as in CI. `--hypothesis-seed=NUMBER` tri
 from __future__ import annotations
 
 import gc
-import sys
+import math
 from collections.abc import Generator
 
 import pytest
@@ -52,6 +52,12 @@ def without_lease_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast.stores.sql.rows.pause_rows.find_running_pause", lambda *_: None)
 
 
+@pytest.fixture
+def rare_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a long TTL keep renewals out of a test that counts or interrupts the requests to a SQL or Redis store."""
+    monkeypatch.setattr("holdfast.sessions.session.PACE_TTL_SECONDS_MAX", math.inf)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--general-sql",
@@ -75,13 +81,6 @@ def _choose_sql_paths(pytestconfig: pytest.Config) -> Generator[None]:
 def _forget_loops_closed_by_hand() -> None:
     """Keep an earlier test that has closed an event loop by hand from moving this test's Redis connections to another thread."""
     private_loop._closes_loops_by_hand = False
-
-
-@pytest.fixture(autouse=True)
-def _forget_blocks_left_open() -> None:
-    """Keep this test's transactions from running under a lock whose block an earlier test has left open on purpose."""
-    if (uses := sys.modules.get("holdfast.transactions.uses")) is not None:
-        uses._newest.set(None)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -146,6 +146,7 @@ SQLITE_CLEANUPS = {
 @pytest.mark.slow
 @EITHER_CLIENT
 @pytest.mark.parametrize("name", SQLITE_CLEANUPS)
+@pytest.mark.usefixtures("without_lease_pause")
 def test_suite_that_empties_a_sqlite_store_runs_handlers_without_a_lookup(tmp_path, name, is_live):
     (tmp_path / "test").mkdir()
     file = tmp_path / "test" / "locks.db"
@@ -283,6 +284,7 @@ POSTGRES_CLEANUPS = {
 
 @EITHER_CLIENT
 @pytest.mark.parametrize("name", POSTGRES_CLEANUPS)
+@pytest.mark.usefixtures("without_lease_pause")
 def test_suite_that_empties_a_postgres_store_runs_handlers_without_a_lookup(
     postgres_url, name, is_live
 ):

@@ -88,6 +88,7 @@ CLEANUPS = {
 
 @EITHER_CLIENT
 @pytest.mark.parametrize("name", CLEANUPS)
+@pytest.mark.usefixtures("without_lease_pause")
 def test_suite_that_empties_the_store_runs_handlers_without_a_lookup(
     server, address, name, is_live
 ):

@@ -38,8 +38,8 @@ QUIET_CALLS = 20
 """The consecutive calls without a new place that end a sweep: enough for a thread to get its own socket back."""
 LIBRARY_PATHS = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<")
 WAIT_SECONDS = 60.0
-NEVER_WAITING = ("ContextVar.set", "lock.release", "lock.__exit__")
-"""C functions that run no signal handler before they take effect."""
+NEVER_WAITING = ("ContextVar.set", "lock.release", "lock.__exit__", "write")
+"""C functions that run no signal handler before they take effect. `write` goes to a thread pool's pipe, which has room."""
 IGNORE_ABANDONED_OBJECTS = pytest.mark.filterwarnings(
     "ignore:coroutine .* was never awaited:RuntimeWarning",
     "ignore:unclosed <socket:ResourceWarning",

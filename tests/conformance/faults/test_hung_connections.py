@@ -46,7 +46,7 @@ async def connect_through_proxy(address, **settings):
 
 
 @pytest.mark.parametrize("has_pipeline", [True, False], ids=["round_trips", "statements"])
-@pytest.mark.usefixtures("short_timeouts")
+@pytest.mark.usefixtures("short_timeouts", "rare_renewals")
 async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_frozen(
     address, clients, has_pipeline, monkeypatch
 ):

@@ -79,29 +79,36 @@ async def test_lock_stays_held_and_fencing_tokens_keep_rising_after_a_server_cra
     assert await holder.release_lock("k")
 
 
-async def test_holder_is_told_its_lock_is_lost_after_failover_to_a_standby_that_lacks_it(
+async def test_holder_keeps_its_lock_after_failover_to_a_standby_that_lacks_it(
     primary: PostgresServer, connect: Connect
 ) -> None:
-    """If a PostgreSQL failover loses a held lock, its holder must learn of that before another client gets the lock.
+    """If a PostgreSQL failover loses a held lock, its holder must put it back before another client gets the key.
 
     time 0: a standby server falls behind the primary
     time 1: the primary grants a lock
     time 2: the standby takes over; it knows the holder's lease, but not the lock
-    time 3: the holder learns of the loss, and only then another client gets the lock, with a higher fencing token
+    time 3: the holder puts the lock back. After the pause the key is held, and a free key gets a higher fencing token
     """
     lost = asyncio.Event()
     async with Proxy(primary.port) as proxy:
         with Standby(primary, FAST) as standby:
             address = through(proxy, primary)
-            holder = connect(address, ttl=TTL_SECONDS, on_lost=lambda _: lost.set())
+            holder = connect(address, ttl=60.0, on_lost=lambda _: lost.set())
             assert await holder.acquire_lock("before")
             await asyncio.to_thread(standby.catch_up)
             await asyncio.to_thread(standby.fall_behind)
             first = await token_of(holder, "k")
             standby.take_over()
             proxy.lead_to(standby.port)
-            assert await token_of(connect(address, ttl=TTL_SECONDS), "k") > first
-            assert lost.is_set()
+            other = connect(address)
+            lock = await until(lambda: other.read_lock("k"), lambda lock: lock.holders)
+            assert [each.token for each in lock.holders] == [first]
+            assert (await other.status()).pause is not None
+            await other.end_verification(reason="all holders are back", operator="test")
+            assert not await other.acquire_lock("k")
+            assert await token_of(other, "free") > first
+            assert not lost.is_set()
+            await asyncio.gather(holder.aclose(), other.aclose())  # while the standby runs
 
 
 async def test_client_succeeds_at_once_when_its_address_switches_from_standby_back_to_primary(

@@ -433,6 +433,13 @@ async def test_putting_back_outlasts_the_try_of_a_renewal(
     assert await until(lambda: outage.list_tokens(key)) == [grant.token]
 
 
+async def test_long_lease_is_renewed_as_often_as_the_default_one(new_worker, key, monkeypatch):
+    monkeypatch.setattr(lease, "RENEW_FRACTION", 1 / 3)
+    async with new_worker(ttl=3600.0).lock(key) as grant:
+        own = grant._hold.lease
+        assert own.renewal_due_at() - own.renewed_at == pytest.approx(10 / 3)
+
+
 async def test_forced_hold_is_not_put_back_and_starts_no_pause(outage, new_worker, key):
     grant = await new_worker().lock(key).acquire()
     await new_worker().force_release(key, **OPERATOR)
