@@ -54,21 +54,26 @@ class PipeQueue[T]:
     def __init__(self) -> None:
         self._items: deque[T] = deque()
         self._pipes: list[_Pipe] = []
+        self._is_adding = False
 
     def put(self, item: T, /) -> None:
         """Add an item."""
         pipe = self._pipe()
+        # A signal handler may have stopped a call whose item has no byte yet. That item would take the byte of this one.
+        wakeups = b".." if self._is_adding else b"."
         try:
+            self._is_adding = True
             self._items.append(item)
         finally:  # a signal handler may raise after the call
-            os.write(pipe.writer, b".")
+            self._is_adding = False
+            os.write(pipe.writer, wakeups)
 
     def get(self) -> T:
         """Wait for the oldest item, and remove it."""
         pipe = self._pipe()
         while True:
             os.read(pipe.reader, 1)
-            # A byte without an item is from a forked child, which has returned into an interrupted call and added its item there.
+            # A byte without an item is such a second one, or is from a forked child that has returned into an interrupted call.
             with contextlib.suppress(IndexError):
                 return self._items.popleft()
 

@@ -1,6 +1,7 @@
 """Tests of the work queue of the client's thread pools."""
 
 import os
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -30,3 +31,19 @@ def test_a_dropped_pipe_queue_closes_its_pipe():
     for descriptor in pipe:
         with pytest.raises(OSError, match="Bad file descriptor"):
             os.fstat(descriptor)
+
+
+def test_item_of_a_signal_handler_is_served_while_the_interrupted_call_waits():
+    queue, served = PipeQueue(), []
+
+    class InterruptedItems(deque):
+        def append(self, item):
+            super().append(item)
+            if item == "interrupted":
+                queue.put("of the handler")
+                os.set_blocking(queue._pipe().reader, False)
+                served.extend([queue.get(), queue.get()])
+
+    queue._items = InterruptedItems()
+    queue.put("interrupted")
+    assert served == ["interrupted", "of the handler"]
