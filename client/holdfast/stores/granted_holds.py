@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 PRUNED_SESSIONS_MIN: Final = 100
 """The number of sessions from which those with an ended lease are looked for. A client has one, plus one per time-limited hold."""
 
+_ENDINGS: Final = (Release, Complete)
+
 
 class TrackedHold(msgspec.Struct, eq=False):
     """A hold as its client knows it.
@@ -107,8 +109,10 @@ class GrantedHolds:
     def record_request(self, operation: Operation) -> None:
         """Note what `operation` may change. Call this before sending it."""
         match operation:
-            case Release(session, token) | Complete(session, token):
-                if hold := self.find_hold(session, token):
+            case Acquire():
+                pass  # this case comes first, because it is half of all calls
+            case Release() | Complete():
+                if hold := self.find_hold(operation.session, operation.token):
                     hold.endings += 1
             case MarkAttempt(session, token):
                 if hold := self.find_hold(session, token):
@@ -146,7 +150,7 @@ class GrantedHolds:
 
     def record_end(self, operation: Operation) -> None:
         """Forget the hold of a release or a result, because the store no longer has it."""
-        if isinstance(operation, Release | Complete):
+        if isinstance(operation, _ENDINGS):
             self._forget_hold(operation.session, operation.token)
 
     def record_renewal(self, session_id: str, sent_at: float, remaining_ms: int) -> None:

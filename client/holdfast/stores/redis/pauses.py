@@ -44,14 +44,13 @@ local function start_pause(reason, is_late, ttl, floor, owner)
   call('HSET', PAUSE, 'ends', text(ends), 'reason', reason, 'token', (next_fence(floor or 0)),
     'late', late_token, 'owner', owner or '')
 end
--- Compare the server with the one that the store remembers, and with the run that the client has `seen`. Return the id of this
--- run, and whether a pause is running.
+-- Compare the server with the one that the store remembers, and with the run that the client has `seen`. Return this run's id.
 local function check_server(ttl, seen)
-  local stored, ends, token = unpack(call('HMGET', PAUSE, 'run', 'ends', 'token'))
+  local stored, token = unpack(call('HMGET', PAUSE, 'run', 'token'))
   local info = redis.pcall('INFO', 'server')
   local at = type(info) == 'string' and info:find('run_id:', 1, true)
   local run = at and info:match('^%w+', at + 7)
-  if not run or run == stored then return run or '', measure_left(ends) ~= nil end
+  if not run or run == stored then return run or '' end
   call('HSET', PAUSE, 'run', run)
   if stored then
     start_pause('Redis was restarted, or another server has taken over', false, ttl)
@@ -61,7 +60,7 @@ local function check_server(ttl, seen)
     if first_grant <= now and (seen or '') ~= '' and seen ~= run then first_grant = now + $FIRST_GRANT_SECONDS * 1000 end
     if first_grant > now then call('HSET', PAUSE, 'ends', text(first_grant), 'reason', 'Redis is new, and empty') end
   end
-  return run, read_pause() ~= nil
+  return run
 end
 -- Start a pause because the store lacks the hold `token` of `owner`, unless the last pause covers that. See `Pause.covers`.
 local function report_missing_hold(token, owner, ttl)
@@ -73,13 +72,18 @@ end
 """
 
 # This follows the first step of an acquire. `newest` is the last token of a session that has a live hold, or else empty.
-REFUSE_IN_PAUSE: Final = """
-local _, is_paused = check_server()
-if newest ~= '' and tonumber(newest) > (tonumber(call('GET', P .. 'token')) or 0) then
-  report_missing_hold(tonumber(newest), session[2])
-  is_paused = read_pause() ~= nil
+# Lua creates a function each time that a run reaches it, so an acquire first looks whether it needs any of `FUNCTIONS`.
+REFUSE_IN_PAUSE: Final = f"""
+local known, info = call('HMGET', PAUSE, 'run', 'ends'), redis.pcall('INFO', 'server')
+local is_other_server = type(info) == 'string' and not (known[1] and info:find(known[1], 1, true))
+local lacks_token = newest ~= '' and tonumber(newest) > (tonumber(call('GET', P .. 'token')) or 0)
+if is_other_server or lacks_token or (known[2] and tonumber(known[2]) > now) then
+  {FUNCTIONS}
+  check_server()
+  if lacks_token then report_missing_hold(tonumber(newest), session[2]) end
+  local pause = read_pause()
+  if pause then return problem('overloaded', 'paused', {{pause = pause}}) end
 end
-if is_paused then return problem('overloaded', 'paused', {pause = read_pause()}) end
 """
 
 # The first step of a reclaim looks for evidence of a loss, and restores the session.
