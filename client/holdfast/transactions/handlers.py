@@ -68,9 +68,10 @@ class HandlerWatch(Protocol):
 
 
 class RunningHandler:
-    """The entry of one run of a user's function in a context. A copy of that context may live on, so the end empties it.
+    """One run of a user's handler, kept in a context variable so that database hooks find the watch of its writes.
 
-    An interrupt can skip that end. So only the call keeps the watch alive, and with it the connections that it has seen.
+    A copy of the context may outlive the handler, so the handler's end drops the watch. An interrupt can skip that end, so the
+    reference is also weak. Otherwise the watch would keep the connections that it has seen.
     """
 
     def __init__(self, watch: HandlerWatch) -> None:
@@ -91,7 +92,7 @@ class RunningHandler:
         running_handlers.discard(self)
 
     def find_watch(self) -> HandlerWatch | None:
-        """Return the watch, if the function is still running."""
+        """Return the watch of the handler's database writes, or None if the handler has ended."""
         return None if (reference := self._watch) is None else reference()
 
     def _list_running(self) -> list[RunningHandler]:

@@ -177,7 +177,7 @@ def find_hanging_holders(seen: Observations) -> Iterator[str]:
 
 
 def find_stuck_keys(seen: Observations) -> Iterator[str]:
-    """Report the keys that no new call got in the end. A key that may rightly be in doubt is exempt."""
+    """Report each key for which no call succeeded after all holders had left, unless its outcome may rightly be in doubt."""
     served = [each for each in seen.calls if each.asked > seen.released and each.has_succeeded]
     in_doubt = [each for each in seen.calls if _may_leave_doubt(each, seen)]
     settled = {key for each in (*served, *in_doubt) for key in each.keys}
@@ -188,6 +188,6 @@ def find_stuck_keys(seen: Observations) -> Iterator[str]:
 
 
 def _may_leave_doubt(call: Call, seen: Observations) -> bool:
-    """Return whether `call` is a handler's whose worker was disturbed, or whose stored result a later failover may have lost."""
+    """Return whether the handler of `call` may lack a result, because its worker was frozen or killed, or a failover followed."""
     may_lack_result = call.hold is not None and call.hold.ended < max(seen.failovers)
     return call.kind in HANDLERS and (call.worker in seen.disturbed or may_lack_result)

@@ -110,7 +110,7 @@ class SqlStore(Store):
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
         self._has_met_pause = False
-        """Whether an acquire was refused because of a pause that has not been seen to end."""
+        """Whether the store was last seen to pause its grants after a loss. Acquires then check the pause before they lock rows."""
         self._first_tries = FirstTries(self._database, self._work)
         self._recovery = Recovery(self._database, self._renewals, self.granted, clock)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
