@@ -8,13 +8,16 @@
 Parts:
     datacenter  latency and cycles with 1 ms between nodes and 2 ms more for each sync, beside etcd and Redis
     shapes      cycles without added delays, beside etcd and one fsyncing Redis
-    stores      cycles on PostgreSQL, MySQL, SQLite and Redis beside a plain lock there;
-                a hot key on a cluster beside etcd's lock
+    stores      cycles on PostgreSQL, MySQL, SQLite and Redis beside a plain lock there
+    concurrent  the same with many threads or tasks that share one client
+    hand-over   a hot key on a cluster beside etcd's lock
+    start       a script and `holdfast lock` that take one lock, beside a script on redis-py
     poolers     the same cycles on PostgreSQL behind two versions of PgBouncer
     semaphores  cycles of a semaphore on Redis, beside the package py-redis-semaphore
     production  prefix rights, a quota and TLS, relative to the default settings
     once        `once` with a million records on disk, relative to a plain lock cycle
     payments    `payment` and `once` on a cluster and on PostgreSQL, and `once` on MySQL and MariaDB, beside a DBOS workflow
+    duplicates  a duplicate of a finished payment, relative to a first call
     latency     percentiles at a fixed arrival rate, without added delays
     typescript  cycles of the TypeScript client, beside the npm package etcd3 and the Python client
     fast-paths  each fast path, relative to the same code without it
@@ -36,7 +39,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import report
-from drivers import semaphores, stores, typescript, wrk
+from drivers import semaphores, short_lived, stores, typescript, wrk
 from measuring import FOLDER, answer, parser
 from peers import (
     PACKAGES,
@@ -61,6 +64,7 @@ SHAPES: Final = {
 }
 """The lightest load runs first, because the nodes' snapshots of a heavy load would take both cores during its rounds."""
 TASKS_64: Final = Shape("64 tasks", 1, 64, is_async=True)
+THREADS_16: Final = Shape("16 threads", 1, 16)
 PROCESSES_8: Final = Shape("8 processes", 8, 1)
 PROCESSES_16: Final = Shape("16 processes", 16, 1)
 ONE_KEY: Final = Shape("8 processes on one key", 8, 1)
@@ -225,6 +229,45 @@ async def measure_stores(run: Run) -> None:
         redis_server.Server(durable=False),
     ):
         await compare_with_plain_lock(run, await run.start(unstarted), unstarted.title)
+
+
+async def measure_concurrent(run: Run) -> None:
+    for unstarted, shapes in (
+        (postgres_server.Server(), (TASKS_64, THREADS_16)),
+        (sqlite_file.Server(), (THREADS_16,)),
+        (redis_server.Server(durable=False), (TASKS_64,)),
+    ):
+        server = await run.start(unstarted)
+        if server.title != "Redis":
+            stores.create_plain_table(server.address)
+        for shape in shapes:
+            contenders = {
+                "holdfast": connect("holdfast", server, shape),
+                "peer": connect("plain" if shape.is_async else "plain-each-thread", server, shape),
+            }
+            await run.compare(f"{server.title}, {shape.title}", contenders, 7, 0.8)
+    run.result["versions"] |= {
+        "asyncpg": importlib.metadata.version("asyncpg"),
+        "redis-py": importlib.metadata.version("redis"),
+    }
+
+
+async def measure_start(run: Run) -> None:
+    redis, cluster = await run.start(redis_server.Server(durable=False)), await run.start_holdfast()
+    run.result["versions"]["redis-py"] = importlib.metadata.version("redis")
+    nodes = ",".join(cluster.address["endpoints"])
+    loads = {
+        "redis-script": Contender(redis, short_lived.build_script(redis.address)),
+        "redis-command": Contender(redis, short_lived.build_command(redis.address)),
+        "peer": Contender(redis, short_lived.build_redis_py_script(redis.address)),
+        "cluster-script": Contender(cluster, short_lived.build_script(nodes)),
+        "cluster-command": Contender(cluster, short_lived.build_command(nodes)),
+    }
+    contenders = {name: contextlib.nullcontext(each) for name, each in loads.items()}
+    await run.compare("one lock", contenders, 9, 0.6)
+
+
+async def measure_hand_over(run: Run) -> None:
     contenders = {
         "holdfast": connect("store-hot", await run.start_holdfast(), ONE_KEY),
         "peer": connect("etcd-hot", await run.start(etcd.Server()), ONE_KEY),
@@ -301,6 +344,18 @@ async def measure_payments(run: Run) -> None:
     await run.compare(PROCESSES_16.title, contenders, 9, 2)
 
 
+async def measure_duplicates(run: Run) -> None:
+    for title, server in (
+        ("PostgreSQL", await run.start(postgres_server.Server())),
+        ("three nodes", await run.start_holdfast()),
+    ):
+        contenders = {
+            "first": connect("holdfast-payment", server, SHAPES["single"]),
+            "duplicate": connect("holdfast-duplicate", server, SHAPES["single"]),
+        }
+        await run.compare(title, contenders, 7, 1)
+
+
 async def measure_latency(run: Run) -> None:
     run.result["rate"] = ARRIVALS_PER_SECOND
     contenders = {
@@ -365,7 +420,10 @@ def switch_off(fast_path: str, directory: Path) -> dict[str, str]:
 
 
 async def measure_fast_paths(run: Run) -> None:
-    require_program("wrk")
+    chosen = run.arguments.fast_paths or FAST_PATHS
+    run.result["is_partial"] = set(chosen) != set(FAST_PATHS)
+    if "http" in chosen:
+        require_program("wrk")
     fast = await run.start_holdfast()
     postgres = await run.start(postgres_server.Server())
     mysql = await run.start(mysql_server.Server("MySQL"))
@@ -384,6 +442,8 @@ async def measure_fast_paths(run: Run) -> None:
         ("sqlite-wakeups", "store-hot", sqlite, ONE_KEY),
         ("redis-direct", "store", redis, PROCESSES_8),
     ):
+        if name not in chosen:
+            continue
         off = switch_off(name, run.directory)
         contenders = {
             "on": connect(client, server, shape),
@@ -392,8 +452,9 @@ async def measure_fast_paths(run: Run) -> None:
         # A gain that is close to the 10 % that a fast path needs takes more rounds to measure.
         is_close = name in ("short-frames", "sqlite-uncontended")
         await run.compare(name, contenders, *((31, 1.5) if is_close else (9, 1)))
-    general = await run.start_holdfast(environment=switch_off("http", run.directory))
-    await run.compare("http", {"on": connect_wrk(fast), "off": connect_wrk(general)}, 9, 1)
+    if "http" in chosen:
+        general = await run.start_holdfast(environment=switch_off("http", run.directory))
+        await run.compare("http", {"on": connect_wrk(fast), "off": connect_wrk(general)}, 9, 1)
 
 
 async def measure_baseline(run: Run) -> None:
@@ -419,11 +480,15 @@ PARTS: Final = {
     "datacenter": measure_datacenter,
     "shapes": measure_shapes,
     "stores": measure_stores,
+    "concurrent": measure_concurrent,
+    "hand-over": measure_hand_over,
+    "start": measure_start,
     "poolers": measure_poolers,
     "semaphores": measure_semaphores,
     "production": measure_production,
     "once": measure_once,
     "payments": measure_payments,
+    "duplicates": measure_duplicates,
     "latency": measure_latency,
     "typescript": measure_typescript,
     "fast-paths": measure_fast_paths,
@@ -450,6 +515,9 @@ def main() -> None:
         choices=SHAPES,
         default=list(SHAPES),
         help="for the part `shapes` and --baseline",
+    )
+    options.add_argument(
+        "--fast-paths", nargs="+", choices=FAST_PATHS, help="only these rows of that part"
     )
     options.add_argument("--rounds", type=int, help="rounds of each comparison; at least 2")
     options.add_argument("--seconds", type=float, help="length of a window")

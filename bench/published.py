@@ -1,7 +1,7 @@
 """The published results, which keep every run of the same code, so that nobody can choose the better one.
 
 The file maps the name of each part to its runs. A run that repeats them is added, and the pages show the median of all.
-A run of other code or on another kind of machine replaces them.
+A run of other code or on another kind of machine replaces them. A partial run replaces only the comparisons that it has measured.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import datetime
 import hashlib
 import json
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
@@ -41,9 +41,19 @@ def add_run(results: dict[str, Part]) -> None:
     """Store each part of a run, beside the earlier runs that it repeats."""
     runs = read()
     for name, part in results.items():
-        repeated = [earlier for earlier in runs.get(name, []) if is_repetition(part, earlier)]
-        runs[name] = [*repeated, part]
+        runs[name] = [*keep_earlier_runs(runs.get(name, []), part), part]
     PATH.write_text(json.dumps(runs, indent=1) + "\n")
+
+
+def keep_earlier_runs(earlier_runs: list[Part], part: Part) -> Iterator[Part]:
+    """Yield what remains of the earlier runs of a part after a new one."""
+    for earlier in earlier_runs:
+        if is_repetition(part, earlier):
+            yield earlier
+        elif part.get("is_partial"):
+            rows = earlier["comparisons"].items()
+            if others := {title: row for title, row in rows if title not in part["comparisons"]}:
+                yield earlier | {"comparisons": others}
 
 
 def collect_facts(directory: Path, *, is_quick: bool) -> Part:
@@ -95,7 +105,8 @@ def combine(values: Sequence[Any], field: str = "") -> Any:
     """
     first = values[0]
     if isinstance(first, dict):
-        return {key: combine([each[key] for each in values if key in each], key) for key in first}
+        keys = dict.fromkeys(chain.from_iterable(values))
+        return {key: combine([each[key] for each in values if key in each], key) for key in keys}
     if field == "rows":
         return [combine(rows) for rows in zip(*values, strict=True)]
     if field in ("rates", "failures", "trials"):

@@ -43,18 +43,25 @@ TYPESCRIPT_CLIENTS: Final = {
     "etcd3": "etcd3, two transactions under one lease",
     "etcd3-lock": "etcd3's `lock()`",
 }
+SHORT_LIVED_PROCESSES: Final = {
+    "redis-script": "a script on Redis",
+    "redis-command": "`holdfast lock` on Redis",
+    "cluster-script": "a script on three nodes",
+    "cluster-command": "`holdfast lock` on three nodes",
+    "peer": "a script with redis-py's `Lock`",
+}
 FAST_PATH_ROWS: Final = {
     "client": ("first try on the WebSocket, in an asynchronous client", "256 tasks"),
     "direct-stream": ("direct call to a cluster", "32 processes"),
     "short-frames": ("short frames", "32 processes"),
-    "sql-direct": ("direct call to a SQL store", "`once` on PostgreSQL, 16 processes"),
-    "redis-direct": ("direct call to Redis", "8 processes"),
     "sql-pipeline": ("pipeline on PostgreSQL", "`once`, 16 processes"),
     "mysql-pipeline": ("pipeline on MySQL", "`once`, 16 processes"),
+    "sql-direct": ("direct call to a SQL store", "`once` on PostgreSQL, 16 processes"),
     "postgres-uncontended": ("uncontended transaction on PostgreSQL", "8 processes"),
     "postgres-caller": ("the same, sent by the calling thread", "8 processes"),
     "sqlite-uncontended": ("uncontended transaction on SQLite", "1 process"),
     "sqlite-wakeups": ("wake-up on SQLite", "8 processes on one key"),
+    "redis-direct": ("direct call to Redis", "8 processes"),
     "http": ("plain HTTP handler", "wrk, 64 connections"),
 }
 """The label and the load of each fast path. The page defines the terms."""
@@ -80,8 +87,8 @@ DATACENTER_LOADS: Final = {
     "lock cycles a second, 4 processes": DatacenterLoad(4, None),
     "lock cycles a second, 32 processes": DatacenterLoad(32, None),
 }
-README_PARTS: Final = ("datacenter", "shapes", "sustained", "stores", "failover")
-"""The parts whose figures stand together in the README. They are published only together, so that they come from the same runs."""
+README_PARTS: Final = ("datacenter", "shapes", "sustained", "hand-over", "failover")
+"""The parts whose figures share the table of the README. They are published only together, so that they come from the same runs."""
 README_LATENCY: Final = "acquire, p50, at 200 a second"
 README_SHAPES: Final = ("256 tasks", "1 process")
 README_STORES: Final = ("PostgreSQL", "MySQL", "SQLite")
@@ -225,6 +232,28 @@ def render_stores(part: Part) -> str:
     return render_pairs(part, ["store and workers", "peer", "Holdfast"], "peer", "holdfast")
 
 
+def render_hand_over(part: Part) -> str:
+    return render_pairs(part, ["service and workers", "etcd", "Holdfast"], "peer", "holdfast")
+
+
+def render_duplicates(part: Part) -> str:
+    head = ["store", "first calls a second", "duplicates a second"]
+    return render_pairs(part, head, "first", "duplicate")
+
+
+def render_start(part: Part) -> str:
+    (row,) = part["comparisons"].values()
+    rows = [
+        [
+            title,
+            f"{1000 / row[name]['per_second']:,.0f}",
+            "" if name == "peer" else format_ratio(row[name], row["peer"]),
+        ]
+        for name, title in SHORT_LIVED_PROCESSES.items()
+    ]
+    return format_table(["process", "ms from start to exit", "speed to redis-py"], rows)
+
+
 def render_poolers(part: Part) -> str:
     return render_pairs(part, ["pooler and workers", "peer", "Holdfast"], "peer", "holdfast")
 
@@ -263,8 +292,9 @@ def render_baseline(part: Part) -> str:
 
 def render_fast_paths(part: Part) -> str:
     rows = [
-        [*FAST_PATH_ROWS[name], format_ratio(row["on"], row["off"])]
-        for name, row in part["comparisons"].items()
+        [*labels, format_ratio(row["on"], row["off"])]
+        for name, labels in FAST_PATH_ROWS.items()
+        if (row := part["comparisons"].get(name))
     ]
     return format_table(["fast path", "load", "on to off"], rows, labels=2)
 
@@ -374,11 +404,15 @@ RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "shapes": render_shapes,
     "sustained": render_sustained,
     "stores": render_stores,
+    "concurrent": render_stores,
+    "hand-over": render_hand_over,
+    "start": render_start,
     "poolers": render_poolers,
     "semaphores": render_semaphores,
     "production": render_production,
     "once": render_once,
     "payments": render_payments,
+    "duplicates": render_duplicates,
     "latency": render_latency,
     "typescript": render_typescript,
     "failover": render_failover,
@@ -411,6 +445,13 @@ def list_disturbances(results: dict[str, Part]) -> Iterator[str]:
             yield f"Other programs used up to {cores:.2f} cores during `{name}`."
 
 
+def name_part(name: str, part: Part) -> str:
+    """Name a part in the list of runs, with its rows if the run measured only some of them."""
+    if part.get("is_partial"):
+        return f"`{name}` (only {', '.join(part['comparisons'])})"
+    return f"`{name}`"
+
+
 def describe_run(runs: Runs, is_complete: bool) -> str:
     """Describe the machine and the versions of the parts that were measured together, as an item of a list."""
     parts = published.combine_runs(runs)
@@ -419,7 +460,7 @@ def describe_run(runs: Runs, is_complete: bool) -> str:
     versions = {"Python": f"{facts['python']} ({facts['python_build']})"}
     for part in parts.values():
         versions |= part.get("versions", {})
-    names = "all parts" if is_complete else ", ".join(f"`{name}`" for name in parts)
+    names = "all parts" if is_complete else ", ".join(name_part(*each) for each in parts.items())
     sentences = [
         f"* {first['at'][:10]}, {names}: {facts['cores']} cores of {facts['cpu']},",
         f"{facts['memory_gib']:.0f} GiB, Linux {facts['kernel']}, {facts['file_system']}.",
@@ -466,7 +507,7 @@ def list_readme_rows(results: dict[str, Part]) -> Iterator[list[str]]:
     cells = (format_rate(results["sustained"][name]["saturation"]) for name in SUSTAINED_SYSTEMS)
     yield ["the same, as the mean of a minute with snapshots", *cells, ""]
 
-    hand_over = results["stores"]["comparisons"][HAND_OVER]
+    hand_over = results["hand-over"]["comparisons"][HAND_OVER]
     cells = (format_rate(hand_over[name]) for name in ("holdfast", "peer"))
     yield ["hand-overs of one key a second, 8 processes", *cells, ""]
 
@@ -502,7 +543,7 @@ def publish(runs: Runs) -> None:
     for name, part in results.items():
         replace_block(PAGE, name, CPU_TIMES.sub("", RENDERERS[name](part)))
     replace_block(PAGE, "runs", render_runs(runs))
-    if results.keys() >= set(README_PARTS):
+    if results.keys() >= {*README_PARTS, "stores"}:
         replace_block(README, "figures", render_readme(results))
 
 

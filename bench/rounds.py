@@ -193,7 +193,7 @@ def summarize(windows: Sequence[Window]) -> dict[str, Any]:
 
     cycles = max(1, sum(each.cycles for each in windows))
     summary = {
-        "rates": [round(each.per_second) for each in windows],
+        "rates": [round(each.per_second, 2) for each in windows],
         "per_second": median(lambda each: each.per_second),
         "client_us": round(sum(each.client_cpu for each in windows) / cycles * 1e6, 1),
         "server_us": round(sum(each.server_cpu for each in windows) / cycles * 1e6, 1),

@@ -4,9 +4,10 @@
     make bench ARGS=--quick                       shorter, and approximate
     make bench-publish                            all parts, on an optimized Python; rewrites the figures of the pages
     make bench-publish ARGS="--only payments"     measures and publishes one part; the others stay as published
+    make bench-publish ARGS="--only fast-paths --fast-paths http"      the same for single rows of that part
 
 Each part is a program of its own. If one fails, the others still run, and this program exits with 1.
-The parts that the README quotes are published only together, so naming one of them measures them all.
+The parts in the README's table are published only together, so naming one of them measures them all.
 The latency parts are published as the median of three runs.
 """
 
@@ -25,7 +26,7 @@ from typing import Any
 
 import published
 import report
-from fleet import PARTS
+from fleet import FAST_PATHS, PARTS
 from measuring import FOLDER, family, flush_disks, parser, say
 
 NAMED_PARTS = ("failover", "sustained", "reconnect")
@@ -77,7 +78,8 @@ def measure_part(name: str, arguments: argparse.Namespace) -> dict[str, Any]:
     flush_disks()
     if name in NAMED_PARTS:
         return run_step([f"{name}.py", *quick], arguments.directory)
-    return run_step(["fleet.py", name, *quick], arguments.directory)[name]
+    rows = ["--fast-paths", *arguments.fast_paths] if arguments.fast_paths else []
+    return run_step(["fleet.py", name, *quick, *rows], arguments.directory)[name]
 
 
 def choose_parts(arguments: argparse.Namespace) -> list[str]:
@@ -140,6 +142,9 @@ def main() -> int:
     options = parser(__doc__)
     options.add_argument("--publish", action="store_true", help="rewrite the figures of the pages")
     options.add_argument("--only", nargs="+", choices=[*PARTS, *NAMED_PARTS])
+    options.add_argument(
+        "--fast-paths", nargs="+", choices=FAST_PATHS, help="only these rows of that part"
+    )
     return 1 if run(options.parse_args()) else 0
 
 

@@ -32,10 +32,8 @@ def _holdfast_options(address: dict[str, Any]) -> dict[str, Any]:
     return {"ttl": TTL_SECONDS, "token": address["token"], "tls": tls}
 
 
-def connect_holdfast(address: dict[str, Any]) -> Cycle:
-    import holdfast
-
-    client = holdfast.connect_sync(address["endpoints"], **_holdfast_options(address))
+def connect_holdfast(address: dict[str, Any] | str) -> Cycle:
+    client = _connect_cluster_or_sql(address)
 
     def cycle(payment: str) -> float:
         with client.lock(f"payments/{payment}/collect"):
@@ -68,6 +66,27 @@ def connect_holdfast_payment(address: dict[str, Any] | str) -> Cycle:
         charge(payment, 1999)
         return sent_at.pop(payment)
 
+    return cycle
+
+
+def connect_holdfast_duplicate(address: dict[str, Any] | str) -> Cycle:
+    """Finish one payment, and then repeat its call in each cycle. A duplicate that runs the handler raises an exception."""
+    import holdfast
+
+    client = _connect_cluster_or_sql(address)
+    finished = os.urandom(16).hex()
+    unsent = {finished}
+
+    @client.payment(KEY, find=lambda *_: None, book=lambda *_: None, resend_for=timedelta(hours=23))
+    def charge(payment: str, amount: int) -> holdfast.Outcome:
+        unsent.remove(payment)
+        return holdfast.Paid(payment)
+
+    def cycle(_payment: str) -> float:
+        charge(finished, 1999)
+        return perf_counter()
+
+    charge(finished, 1999)
     return cycle
 
 
@@ -109,13 +128,15 @@ def connect_dbos(url: str) -> Cycle:
     return cycle
 
 
-async def _open_async_client(address: dict[str, Any]) -> Any:
+async def _open_async_client(address: dict[str, Any] | str) -> Any:
     import holdfast
 
+    if isinstance(address, str):
+        return await holdfast.connect(address, ttl=TTL_SECONDS).__aenter__()
     return await holdfast.connect(address["endpoints"], **_holdfast_options(address)).__aenter__()
 
 
-async def connect_holdfast_async(address: dict[str, Any]) -> AsyncCycle:
+async def connect_holdfast_async(address: dict[str, Any] | str) -> AsyncCycle:
     client = await _open_async_client(address)
 
     async def cycle(payment: str) -> None:
@@ -223,12 +244,15 @@ def _require(succeeded: object) -> None:
 CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "holdfast": ("holdfast.blocking.client", connect_holdfast),
     "holdfast-payment": ("holdfast.blocking.client", connect_holdfast_payment),
+    "holdfast-duplicate": ("holdfast.blocking.client", connect_holdfast_duplicate),
     "holdfast-once": ("holdfast.blocking.client", connect_holdfast_once),
     "holdfast-keep": ("holdfast.blocking.client", partial(connect_holdfast_once, is_full=True)),
     "store": ("holdfast.blocking.client", stores.connect_holdfast),
     "store-hot": ("holdfast.blocking.client", partial(stores.connect_holdfast, is_hot=True)),
     "plain": ("time", stores.connect_plain),
     "plain-hot": ("time", partial(stores.connect_plain, is_hot=True)),
+    "plain-each-thread": ("time", stores.connect_plain_for_each_thread),
+    "plain-async": ("time", stores.connect_plain_async),
     "plain-unprepared": ("time", partial(stores.connect_plain, prepares=False)),
     "plain-unprepared-hot": ("time", partial(stores.connect_plain, is_hot=True, prepares=False)),
     "semaphore": ("holdfast.blocking.client", semaphores.connect_holdfast),

@@ -6,8 +6,9 @@ With `is_hot`, all workers wait for one key, and hold it for a millisecond.
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -18,6 +19,7 @@ POLL_SECONDS: Final = 0.01
 WAIT_SECONDS: Final = 60
 TTL_SECONDS: Final = 10
 MYSQL_DEADLOCK: Final = 1213
+POOL_CONNECTIONS: Final = 16
 
 
 def build_cycle(
@@ -79,6 +81,50 @@ def connect_plain(
     return build_cycle(
         partial(repeat_until_done, insert), partial(repeat_until_done, delete), is_hot
     )
+
+
+def connect_plain_for_each_thread(url: str) -> Callable[[str], float]:
+    """Use the plain lock on a connection of the calling thread, which its first cycle opens."""
+    own = threading.local()
+
+    def cycle(payment: str) -> float:
+        if not hasattr(own, "cycle"):
+            own.cycle = connect_plain(url)
+        return own.cycle(payment)
+
+    return cycle
+
+
+async def connect_plain_async(url: str) -> Callable[[str], Awaitable[None]]:
+    """Use redis-py's asyncio `Lock`, or a row on PostgreSQL through a pool of asyncpg."""
+    if url.startswith("redis:"):
+        import redis.asyncio
+
+        client = redis.asyncio.Redis.from_url(url)
+
+        async def cycle_on_redis(payment: str) -> None:
+            async with client.lock(payment, timeout=TTL_SECONDS, blocking=False):
+                pass
+
+        return cycle_on_redis
+    import asyncpg
+
+    # By default, the pool spends a further round trip on resetting each connection that it gets back.
+    pool = await asyncpg.create_pool(
+        url, min_size=POOL_CONNECTIONS, max_size=POOL_CONNECTIONS, reset=_keep_connection_state
+    )
+
+    async def cycle(payment: str) -> None:
+        status = await pool.execute("INSERT INTO plain VALUES ($1) ON CONFLICT DO NOTHING", payment)
+        if status != "INSERT 0 1":
+            raise RuntimeError(f"the lock of {payment} was refused")
+        await pool.execute("DELETE FROM plain WHERE name = $1", payment)
+
+    return cycle
+
+
+async def _keep_connection_state(_connection: object) -> None:
+    pass
 
 
 def create_plain_table(url: str) -> None:

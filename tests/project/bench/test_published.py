@@ -13,7 +13,9 @@ import pytest
 @pytest.fixture
 def parts(report):
     """Return one real result of each part, which a test may change."""
-    return {name: runs[0] for name, runs in report.published.read().items()}
+    runs = report.published.read()
+    whole = report.published.combine(runs["fast-paths"]) | {"is_partial": False}
+    return {name: each[0] for name, each in runs.items()} | {"fast-paths": whole}
 
 
 @pytest.fixture
@@ -68,7 +70,23 @@ def test_publishing_one_part_of_the_readme_measures_its_other_parts_too(report, 
     assert list_new_parts(report) == set(report.README_PARTS)
 
 
-@pytest.mark.parametrize("failing", ["payments", "stores"])
+def test_publishing_the_stores_alone_updates_their_rates_in_the_readme(report, parts, publish):
+    parts["stores"]["comparisons"]["SQLite, 8 processes"]["holdfast"]["per_second"] = 77_777
+    assert publish("stores") == 0
+    assert list_new_parts(report) == {"stores"}
+    assert "77,777" in report.README.read_text()
+
+
+def test_partial_run_replaces_its_own_rows_and_keeps_the_others(report, parts, publish):
+    before = report.published.combine_runs(report.published.read())["fast-paths"]["comparisons"]
+    parts["fast-paths"] |= {"is_partial": True, "comparisons": {"http": before["client"]}}
+    assert publish("fast-paths") == 0
+    after = report.published.combine_runs(report.published.read())["fast-paths"]["comparisons"]
+    assert after == before | {"http": before["client"]}
+    assert "`fast-paths` (only http)" in " ".join(report.PAGE.read_text().split())
+
+
+@pytest.mark.parametrize("failing", ["payments", "shapes"])
 def test_failed_part_keeps_its_old_figures_and_those_that_stand_beside_them(
     report, parts, publish, failing
 ):
@@ -107,9 +125,9 @@ def test_run_of_other_code_or_on_another_machine_replaces_the_earlier_runs(
 def test_new_version_of_one_peer_leaves_the_parts_of_the_readme_with_the_same_runs(
     report, parts, publish
 ):
-    publish("stores")
-    parts["stores"]["versions"]["PostgreSQL"] = "99"
-    publish("stores")
+    publish("shapes")
+    parts["shapes"]["versions"]["Redis"] = "99"
+    publish("shapes")
     counts = {name: len(report.published.read()[name]) for name in report.README_PARTS}
     assert counts == dict.fromkeys(report.README_PARTS, 2) | {"datacenter": 6}
 

@@ -48,7 +48,8 @@ def test_pages_list_and_measure_every_fast_path_that_the_benchmark_can_switch_of
     table = (BENCH.parent / "docs/internals/calls.md").read_text().partition("## Fast paths")[2]
     first_cells = "".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))
     assert set(re.findall(r"`(.*?)`", first_cells)) == set(fleet.FAST_PATHS)
-    assert set(report.published.read()["fast-paths"][0]["comparisons"]) == set(fleet.FAST_PATHS)
+    measured = report.published.combine(report.published.read()["fast-paths"])["comparisons"]
+    assert set(measured) >= set(report.FAST_PATH_ROWS) == set(fleet.FAST_PATHS)
 
 
 def test_throughput_ratio_compares_measurements_from_the_same_benchmark_round(report: Any) -> None:
@@ -111,6 +112,12 @@ def test_payment_cycle_fails_if_a_stored_outcome_spares_it_the_work(
         assert cycle("p1") < cycle("p2")
         with pytest.raises(KeyError, match="p1"):
             cycle("p1")
+
+
+def test_start_table_shows_milliseconds_and_a_slower_process_below_one(report: Any) -> None:
+    row = dict.fromkeys(report.SHORT_LIVED_PROCESSES, summary(4, 4)) | {"peer": summary(5, 5)}
+    text = report.render_start({"comparisons": {"one lock": row}})
+    assert "| a script on Redis | 250 | 0.80 (0.80 to 0.80) |" in text
 
 
 def test_report_warns_of_cpu_time_stolen_by_hypervisor(report: Any) -> None:
