@@ -23,7 +23,7 @@ class Proxy:
     def __init__(self, upstream_port: int) -> None:
         self.port = 0
         self.lost = 0
-        """Replies that were lost."""
+        """Requests that were interrupted. Each counts when it arrives, because the client may give up before the server replies."""
         self.requests = 0
         self.frozen = 0
         """Frozen connections that the client has not closed yet."""
@@ -130,12 +130,11 @@ class Proxy:
                 self.requests += 1
                 if self._pattern is not None and self._pattern in piece:
                     self._pattern, loses, how = None, "reply", "cut"
+                self.lost += loses is not None
                 if how == "freeze":
                     self.frozen += 1
-                    self.lost += 1
                     is_frozen.set()
                 elif loses == "request":
-                    self.lost += 1
                     return
                 elif loses == "reply":
                     swallow.set()
@@ -146,7 +145,6 @@ class Proxy:
         async def answers() -> None:
             while piece := await upstream.read(PIECE_BYTES):
                 if swallow.is_set():
-                    self.lost += 1
                     if self._then_dead:
                         self.die()
                     return

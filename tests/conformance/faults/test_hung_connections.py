@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import re
 import secrets
@@ -13,21 +14,38 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 from holdfast.runtime import threads
+from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.connections import deadlines, pipeline
 from holdfast.stores.sql.mysql import dialect as mysql_dialect
 from holdfast.stores.sql.postgresql import dialect as postgres_dialect
 from holdfast.stores.sql.postgresql import listener
 from holdfast.stores.sql.runner import database
+from kit.cutting import IGNORE_ABANDONED_CONNECTIONS
 from kit.mysql import to_sqlalchemy_url
 from kit.proxy import Proxy
 from kit.waiting import until
+
+pytestmark = IGNORE_ABANDONED_CONNECTIONS
 
 STORES = ("postgres", "mysql")
 CASES_AT_ONCE = 12
 
 
+@pytest.fixture(autouse=True)
+def collect_abandoned_connections():
+    """Collect the connections of replaced pools while their warning is ignored, and not during another module's test."""
+    yield
+    gc.collect()
+
+
 @pytest.fixture
-def short_timeouts(monkeypatch):
+def steady_requests(monkeypatch, rare_renewals):
+    """Make the requests of a client the same however slowly it runs: none in the background, and none that is due by the clock."""
+    monkeypatch.setattr(sweeping.Sweeper, "start_if_due", lambda _: None)
+    monkeypatch.setattr(mysql_dialect, "REVIEW_SECONDS", 0)
+
+
+def shorten_timeouts(monkeypatch):
     """Shorten the client's deadline, and the time after which the server ends a silent transaction."""
     monkeypatch.setattr(database, "ROUND_TRIP_SECONDS", 1.5)
     monkeypatch.setattr(mysql_dialect, "IDLE_TIMEOUT_SECONDS", 1)
@@ -46,7 +64,7 @@ async def connect_through_proxy(address, **settings):
 
 
 @pytest.mark.parametrize("has_pipeline", [True, False], ids=["round_trips", "statements"])
-@pytest.mark.usefixtures("short_timeouts", "rare_renewals")
+@pytest.mark.usefixtures("steady_requests")
 async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_frozen(
     address, clients, has_pipeline, monkeypatch
 ):
@@ -88,7 +106,12 @@ async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_froz
     round_trips = 5 if address.startswith("postgres") else 4  # PostgreSQL binds the result first
     assert requests == round_trips if has_pipeline else requests > 12
     cases = list(itertools.product(range(requests), ("request", "reply"), ("cut", "freeze")))
-    await asyncio.gather(*(pay(str(each), *each) for each in cases))
+    shorten_timeouts(
+        monkeypatch
+    )  # only now, because a retry after a timeout would have been counted
+    async with asyncio.TaskGroup() as group:
+        for each in cases:
+            group.create_task(pay(str(each), *each))
     assert sorted(runs) == sorted(["undisturbed", *map(str, cases)])
 
 
