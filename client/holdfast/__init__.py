@@ -50,15 +50,9 @@ from holdfast.grant import Grant, current_grant
 
 if TYPE_CHECKING:
     from holdfast.async_grant import AsyncGrant, SharedGrant
-    from holdfast.blocking import (
-        BlockingElection,
-        BlockingGrant,
-        BlockingLeadership,
-        BlockingLock,
-        BlockingWatch,
-        Client,
-        connect_sync,
-    )
+    from holdfast.blocking import BlockingGrant, BlockingLock, Client, connect_sync
+    from holdfast.blocking.election import BlockingElection, BlockingLeadership
+    from holdfast.blocking.watch import BlockingWatch
     from holdfast.client import AsyncClient, connect
     from holdfast.connection.credentials import (
         Credentials,
@@ -187,15 +181,9 @@ __all__ = [
 
 _LAZY_NAMES = {
     "async_grant": ("AsyncGrant", "SharedGrant"),
-    "blocking": (
-        "BlockingElection",
-        "BlockingGrant",
-        "BlockingLeadership",
-        "BlockingLock",
-        "BlockingWatch",
-        "Client",
-        "connect_sync",
-    ),
+    "blocking": ("BlockingGrant", "BlockingLock", "Client", "connect_sync"),
+    "blocking.election": ("BlockingElection", "BlockingLeadership"),
+    "blocking.watch": ("BlockingWatch",),
     "client": ("AsyncClient", "connect"),
     "connection.credentials": ("Credentials", "credentials_from_environment", "tls_context"),
     "election": ("Election", "Leader", "Leadership"),

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 from holdfast import framework_hooks
 from holdfast.async_grant import new_grant
 from holdfast.connection.transport import Encoding
-from holdfast.election import Election
 from holdfast.errors import NotAcquired
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import to_key_tuple
@@ -75,6 +74,7 @@ if TYPE_CHECKING:
 
     from holdfast.async_grant import AsyncGrant, SharedGrant
     from holdfast.connection.transport import Transport
+    from holdfast.election import Election
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
     from holdfast.locking.flows import Flow
@@ -316,6 +316,8 @@ class AsyncClient(ClusterCalls):
         Returns:
             An election to `campaign` in or to `observe`.
         """
+        from holdfast.election import Election
+
         return Election(self, name)
 
     @overload

@@ -45,13 +45,25 @@ def test_creating_clients_imports_no_server_modules() -> None:
     assert not modules & set(FOREIGN)
 
 
-NOT_FOR_A_LOCK = {
-    "holdfast.once",
-    "holdfast.payments",
-    "holdfast.health",
+LOCK_TABLE = {
     "holdfast.table.table",
     "holdfast.table.state",
     "holdfast.table.history",
+    "holdfast.protocol.history.history_views",
+    "holdfast.results.explanation",
+    "holdfast.results.records",
+}
+"""What `memory://` needs: the lock table, and the events that it gives to watches."""
+NOT_FOR_A_LOCK = {
+    *LOCK_TABLE,
+    "holdfast.once",
+    "holdfast.payments",
+    "holdfast.health",
+    "holdfast.election",
+    "holdfast.watch",
+    "holdfast.keys.key_templates",
+    "holdfast.protocol.cluster.node_report",
+    "holdfast.results.transfer",
     "aiohttp",  # which parses the system's certificates twice
     "websockets",
     "sqlalchemy.dialects.postgresql",
@@ -71,7 +83,7 @@ assert set(sys.modules) == before, "a release may run in a signal handler, where
 @pytest.mark.parametrize(
     ("address", "needed"),
     [
-        ("memory://", {"holdfast.table.table", "holdfast.table.state", "holdfast.table.history"}),
+        ("memory://", LOCK_TABLE),
         ("sqlite:///{}/locks.db", set()),
         pytest.param("redis_url", set(), marks=pytest.mark.needs("redis_server")),
         pytest.param(

@@ -6,17 +6,7 @@ of an asynchronous method to its blocking form; write here only the first line a
 """
 
 from holdfast.blocking.client import Client, connect_sync
-from holdfast.blocking.election import BlockingElection, BlockingLeadership
 from holdfast.blocking.grant import BlockingGrant
 from holdfast.blocking.lock import BlockingLock
-from holdfast.blocking.watch import BlockingWatch
 
-__all__ = [
-    "BlockingElection",
-    "BlockingGrant",
-    "BlockingLeadership",
-    "BlockingLock",
-    "BlockingWatch",
-    "Client",
-    "connect_sync",
-]
+__all__ = ["BlockingGrant", "BlockingLock", "Client", "connect_sync"]

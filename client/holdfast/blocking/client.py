@@ -25,7 +25,6 @@ from holdfast.blocking.calling_task import (
     find_calling_task,
 )
 from holdfast.blocking.cluster_calls import BlockingClusterCalls
-from holdfast.blocking.election import BlockingElection
 from holdfast.blocking.flows import run_flow
 from holdfast.blocking.lock import BlockingLock
 from holdfast.blocking.loop_thread import LoopThread, start_loop_thread
@@ -81,6 +80,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from holdfast.async_grant import SharedGrant
+    from holdfast.blocking.election import BlockingElection
     from holdfast.blocking.grant import BlockingGrant
     from holdfast.connection.transport import Encoding
     from holdfast.fencing import Stale
@@ -224,6 +224,8 @@ class Client(BlockingClusterCalls, GuardedBlock["LoopThread"]):
     @share_docstring(AsyncClient.election)
     def election(self, name: str) -> BlockingElection:
         """Create a handle for a leader election."""
+        from holdfast.blocking.election import BlockingElection
+
         return BlockingElection(self, name)
 
     @overload

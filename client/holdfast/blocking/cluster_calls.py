@@ -6,7 +6,6 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
 from holdfast.blocking.iterating import BlockingIterator, check_timeout
-from holdfast.blocking.watch import BlockingWatch
 from holdfast.locking.cluster_calls import ClusterCalls
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
@@ -16,6 +15,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from holdfast.blocking.loop_thread import LoopThread
+    from holdfast.blocking.watch import BlockingWatch
     from holdfast.errors import HoldfastError
     from holdfast.portable import PortableRecord
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure, Forced
@@ -88,6 +88,8 @@ class BlockingClusterCalls(ABC):
         Raises:
             ValueError: `timeout` is negative.
         """
+        from holdfast.blocking.watch import BlockingWatch
+
         timeout = check_timeout(timeout)
         thread = self._ensure_loop_thread()
         return BlockingWatch(

@@ -9,8 +9,8 @@ from holdfast.connection.transport import Response
 from holdfast.keys.key_twins import list_printed_keys
 from holdfast.keys.key_validation import describe_keys
 from holdfast.protocol.decoding import decode_problem
-from holdfast.results.records import ms_to_seconds
 from holdfast.results.refusals import build_acquire_error
+from holdfast.runtime.durations import ms_to_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

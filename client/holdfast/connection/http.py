@@ -24,7 +24,6 @@ from holdfast.connection.error_responses import error_from_response, response_fr
 from holdfast.connection.leader_endpoint import LeaderTracker
 from holdfast.connection.rebalancing import Rebalancer
 from holdfast.connection.resolver import Resolver
-from holdfast.connection.sse_feed import SseFeed
 from holdfast.connection.transport import Encoding, NoResponse, NotSent, Response
 from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies
@@ -234,6 +233,8 @@ class HttpTransport:
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> EventFeed:
         """Open an event feed that uses server-sent events."""
+        from holdfast.connection.sse_feed import SseFeed
+
         headers = {"Accept": "text/event-stream"}
         if after is not None:
             headers["Last-Event-ID"] = str(after)

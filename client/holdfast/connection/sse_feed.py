@@ -16,7 +16,7 @@ from holdfast.connection.transport import NoResponse
 from holdfast.errors import NoLongerKept
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.history.history_views import StreamEndEvent, StreamStartEvent
-from holdfast.results.parsing import parse_event_record
+from holdfast.results.history import parse_event_record
 
 if TYPE_CHECKING:
     from holdfast.connection.transport import ByteStream

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.health.finding import Finding, Severity
 from holdfast.protocol.cluster.node_report import LimitUsage
-from holdfast.results.parsing import parse_history_gap
+from holdfast.results.history import parse_history_gap
 from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:

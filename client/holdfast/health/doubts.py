@@ -17,8 +17,7 @@ from holdfast.health.cluster_poll import has_leader
 from holdfast.health.finding import Finding
 from holdfast.health.reconcilers import covers_all_keys, find_reported_summary
 from holdfast.payments.description import describe_payment
-from holdfast.results.records import ms_to_seconds
-from holdfast.runtime.durations import format_duration
+from holdfast.runtime.durations import format_duration, ms_to_seconds
 from holdfast.runtime.wall_clock import utc_now
 
 if TYPE_CHECKING:

@@ -1,6 +1,8 @@
 """The client's inspection and operator calls: status, lock reads, history, watches, force release and resolve.
 
 `force_release` and `resolve` identify a hold by its token, so a retry never affects the next hold.
+
+The calls for watches, history, reports and records import their own modules, so that a plain lock starts without them.
 """
 
 from __future__ import annotations
@@ -40,22 +42,14 @@ from holdfast.results.closed import Forced
 from holdfast.results.parsing import (
     parse_closed_page,
     parse_cluster_info,
-    parse_explanation,
-    parse_history_page,
     parse_lock_info,
     parse_lock_page,
-    parse_periods,
-    parse_record_page,
 )
-from holdfast.results.records import HistoryGap, to_unix_ms
-from holdfast.results.reports import parse_node_report
-from holdfast.results.transfer import ImportResult
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.forks import count_forks
 from holdfast.runtime.iterators import PageReader, ResumableIterator
 from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import detect_unawaited_calls
-from holdfast.watch import EventSource, Watch
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Sequence
@@ -68,10 +62,11 @@ if TYPE_CHECKING:
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
-    from holdfast.results.records import HistoryPage, Record
+    from holdfast.results.records import HistoryGap, HistoryPage, Record
     from holdfast.results.reports import NodeReport
-    from holdfast.results.transfer import RecordPage, VerificationPeriod
+    from holdfast.results.transfer import ImportResult, RecordPage, VerificationPeriod
     from holdfast.settings import Ports, Settings
+    from holdfast.watch import EventSource, Watch
 
 
 HISTORY_PAGE_SIZE: Final = 500
@@ -129,6 +124,7 @@ class ClusterCalls:
         Returns:
             The report or the error of each endpoint.
         """
+        from holdfast.results.reports import parse_node_report
 
         def report(response: Response) -> NodeReport:
             return parse_node_report(response.body, response.sent_at, self._ports.clock.now())
@@ -226,6 +222,8 @@ class ClusterCalls:
             Unreachable: No node responded in time.
             Unsuitable: The store is SQL or Redis.
         """
+        from holdfast.results.history import parse_explanation
+
         check_stored_key(key)
         return parse_explanation(await self._send_read_request(bodies.ExplainBody(key)))
 
@@ -335,6 +333,8 @@ class ClusterCalls:
             ValueError: `after` is negative.
             Unsuitable: The store is SQL or Redis.
         """
+        from holdfast.watch import Watch
+
         if after is not None and after < 0:
             raise ValueError(f"after must be a revision of 0 or more, not {after!r}")
         check_stored_key(prefix, "prefix")
@@ -369,6 +369,9 @@ class ClusterCalls:
             Unreachable: No node responded in time.
             Unsuitable: The store is SQL or Redis.
         """
+        from holdfast.results.history import parse_history_page
+        from holdfast.results.records import to_unix_ms
+
         check_stored_key(key)
         request = bodies.HistoryBody(
             key, to_unix_ms(since), to_unix_ms(until), after, limit, before
@@ -574,6 +577,8 @@ class ClusterCalls:
             Unreachable: No node responded in time.
             Unsuitable: The store is Redis.
         """
+        from holdfast.results.transfer import parse_periods
+
         return parse_periods(await self._send_read_request(ListPeriodsBody()))
 
     async def start_verification(
@@ -645,6 +650,8 @@ class ClusterCalls:
             Unreachable: No node responded in time.
             Unsuitable: The store is Redis.
         """
+        from holdfast.results.transfer import parse_record_page
+
         check_stored_key(prefix, "prefix")
         request = bodies.ReadRecordsBody(prefix, limit, after)
         page = parse_record_page(await self._send_read_request(request))
@@ -676,6 +683,8 @@ class ClusterCalls:
             Unreachable: No node accepted the request in time.
             Unsuitable: The store is Redis.
         """
+        from holdfast.results.transfer import ImportResult
+
         check_stored_key(prefix, "prefix")
         request = bodies.ImportRecordsBody(list(records), floor, operator, prefix)
         imported = decode_response(await self._request_or_raise(request), ImportedView)
@@ -700,6 +709,8 @@ class ClusterCalls:
         return response.body
 
     def _create_event_source(self) -> EventSource:
+        from holdfast.watch import EventSource
+
         endpoints = Endpoints(self._settings.endpoints, self._ports.draw)
         clock, draw = self._ports.clock, self._ports.draw
         return EventSource(

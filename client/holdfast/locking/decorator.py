@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from holdfast.errors import InDoubt, NotAcquired
 from holdfast.grant import running_grant
-from holdfast.keys.key_templates import KeyTemplates
 from holdfast.locking.flows import Acquire
 from holdfast.options import SkippableOptions, lock_options, option_values
 from holdfast.runtime.blocks import guarded_contextmanager
@@ -19,6 +18,7 @@ from holdfast.runtime.logs import log
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Generator, Sequence
 
+    from holdfast.keys.key_templates import KeyTemplates
     from holdfast.locking.flows import Call, Flow
     from holdfast.options import CallbackWrapper, LockKeywords, LockOptions
 
@@ -52,6 +52,8 @@ def parse_locked_templates(
     function: Callable[..., object], templates: str | Sequence[str]
 ) -> KeyTemplates:
     """Return the key templates of a `locked` function, whose placeholders may also come from its `**kwargs`."""
+    from holdfast.keys.key_templates import KeyTemplates
+
     return KeyTemplates(unwrap_bound_method(function), templates, reads_kwargs=True)
 
 

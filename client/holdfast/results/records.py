@@ -162,8 +162,3 @@ def to_unix_ms(moment: datetime | float | None) -> int | None:
     if moment < 0:
         raise ValueError(f"the time must not be before 1970; got {moment} Unix seconds")
     return round(moment * MS_PER_SECOND)
-
-
-def ms_to_seconds(milliseconds: int | None) -> float | None:
-    """Convert `milliseconds` to seconds. None stays None."""
-    return None if milliseconds is None else milliseconds / MS_PER_SECOND

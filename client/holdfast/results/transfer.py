@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any, cast
 
 from holdfast.portable import ImportOutcome, PortableRecord
-from holdfast.wire import VerificationCause
+from holdfast.protocol import views
+from holdfast.protocol.decoding import decode_response
+from holdfast.wire import MS_PER_SECOND, VerificationCause
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,3 +62,25 @@ class ImportResult:
 
     outcomes: list[ImportOutcome]
     floor: int
+
+
+def parse_periods(body: Mapping[str, Any]) -> list[VerificationPeriod]:
+    """Parse the response that lists the verification periods."""
+    return [
+        VerificationPeriod(
+            each.prefix,
+            each.age_ms / MS_PER_SECOND,
+            each.remaining_ms / MS_PER_SECOND,
+            cast("VerificationCause", each.cause),
+            each.reason,
+            each.operator,
+            each.refuses,
+        )
+        for each in decode_response(body, views.PeriodsView).periods
+    ]
+
+
+def parse_record_page(body: Mapping[str, Any]) -> RecordPage:
+    """Parse the response to `read_records`: one page of exported results and in-doubt keys."""
+    view = decode_response(body, views.RecordPageView)
+    return RecordPage(view.records, view.next, view.floor)

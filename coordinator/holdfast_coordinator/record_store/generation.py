@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
-from holdfast.results.parsing import parse_history_gap
+from holdfast.results.history import parse_history_gap
 from holdfast_coordinator.raft.snapshot import attachments
 from holdfast_coordinator.record_store import history_salvage
 from holdfast_coordinator.record_store.database import Database, DatabaseKind, StoreDamaged

@@ -20,13 +20,8 @@ from holdfast.cli.app import command
 from holdfast.cli.commands import history, watch
 from holdfast.cli.run import lock_runner
 from holdfast.protocol.history.export import export_event_log
-from holdfast.results.parsing import (
-    parse_closed_page,
-    parse_event_record,
-    parse_explanation,
-    parse_history_page,
-    parse_lock_info,
-)
+from holdfast.results.history import parse_event_record, parse_explanation, parse_history_page
+from holdfast.results.parsing import parse_closed_page, parse_lock_info
 from holdfast.table.event_log import EventLog
 from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS
 from holdfast_ledger import Ledger

@@ -13,7 +13,7 @@ from holdfast.connection.error_responses import error_from_response, response_fr
 from holdfast.connection.silence import HEARTBEAT_LATE_SECONDS_MAX, SilenceTimer
 from holdfast.connection.transport import NoResponse
 from holdfast.protocol import stream_entries, stream_wire
-from holdfast.results.parsing import parse_event_record
+from holdfast.results.history import parse_event_record
 
 if TYPE_CHECKING:
     from holdfast.connection.stream.stream_connection import StreamConnection

@@ -29,7 +29,6 @@ from holdfast.connection.http import CONNECT_SECONDS_MAX, HANDSHAKE_SECONDS_MAX,
 from holdfast.connection.leader_endpoint import LeaderTracker
 from holdfast.connection.rebalancing import Rebalancer
 from holdfast.connection.stream.stream_connection import StreamConnection
-from holdfast.connection.stream.stream_feed import StreamFeed
 from holdfast.connection.stream.stream_frames import encode_request
 from holdfast.connection.transport import EventFeed, NoResponse, NotSent
 from holdfast.errors import ClientClosed, Refused
@@ -182,6 +181,8 @@ class StreamTransport:
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> EventFeed:
         """Open an event feed on the stream, falling back to server-sent events."""
+        from holdfast.connection.stream.stream_feed import StreamFeed
+
         give_up_at = self._clock.now() + seconds
         connection = self.connections.get(endpoint) or await self._open_connection(
             endpoint, seconds

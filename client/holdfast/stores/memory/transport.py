@@ -45,7 +45,7 @@ from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import ListPeriodsBody, StatusBody
 from holdfast.protocol.views import RecordPageView
-from holdfast.results.parsing import parse_event_record
+from holdfast.results.history import parse_event_record
 from holdfast.runtime.session_ids import new_session_id
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire, Wakeup
