@@ -49,6 +49,7 @@ LOCK_TABLE = {
     "holdfast.table.table",
     "holdfast.table.state",
     "holdfast.table.history",
+    "holdfast.table.formats.layouts",
     "holdfast.protocol.history.history_views",
     "holdfast.results.explanation",
     "holdfast.results.records",

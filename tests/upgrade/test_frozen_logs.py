@@ -18,7 +18,8 @@ from frozen_logs.freeze import freeze
 from msgspec import Struct
 
 from holdfast.table.formats.codec import decode_entry
-from holdfast.table.formats.levels import FIELD_LEVELS, HIGHEST_LEVEL, LOWEST_LEVEL, required_level
+from holdfast.table.formats.layouts import required_level
+from holdfast.table.formats.levels import FIELD_LEVELS, HIGHEST_LEVEL, LOWEST_LEVEL
 from holdfast.table.invariants import check_invariants
 from holdfast.table.machine import Machine
 

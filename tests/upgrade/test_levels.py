@@ -10,7 +10,7 @@ import pytest
 from previous_release import PREVIOUS
 
 from holdfast._version import PREVIOUS_RELEASE
-from holdfast.table.formats import levels
+from holdfast.table.formats import layouts
 from holdfast.table.formats.codec import decode_entry, peek_format_level
 from holdfast.table.formats.levels import (
     HIGHEST_LEVEL,
@@ -303,7 +303,7 @@ async def test_newer_operation_is_refused_until_all_nodes_support_it(
 
     A node must refuse it on arrival, and again if it reaches the Raft log anyway, so that all nodes keep the same state.
     """
-    monkeypatch.setattr(levels, "OPERATION_LEVELS", {Checkpoint: 2})
+    monkeypatch.setattr(layouts, "OPERATION_LEVELS", {Checkpoint: 2})
     younger = Checkpoint("s" * 32, 1, "note")
     await cluster.done("n1", Acquire(("k",), "s" * 32, request_id=1))
     refused = await cluster.done("n1", younger)

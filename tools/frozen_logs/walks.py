@@ -14,7 +14,8 @@ from frozen_logs.replay import Log
 from frozen_logs.writer import LogWriter
 from holdfast.table import operations as ops
 from holdfast.table.cleanup import KEYS_PER_ENTRY
-from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL, required_level
+from holdfast.table.formats.layouts import required_level
+from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.sim.table import boundaries, crowds, life_cycle, operations, transfers

@@ -35,7 +35,7 @@ from typing import Any, Final
 from holdfast.table import cleanup, operations, stored_refusals
 from holdfast.table.containers.steps import Steps, empty_steps_for_work_done, run_all_steps
 from holdfast.table.event_log import EventLog
-from holdfast.table.formats import levels, snapshot
+from holdfast.table.formats import layouts, levels, snapshot
 from holdfast.table.formats.record_store import DONE, UNCLEAN_END, RecordStore
 from holdfast.table.limits import limit_rules, quotas
 from holdfast.table.limits.definitions import ELAPSED_MS_MAX, Limits
@@ -168,7 +168,7 @@ class Machine:
         for origin, operation in rest:
             if (
                 state.level < levels.HIGHEST_LEVEL
-                and levels.required_level(operation) > state.level
+                and layouts.required_level(operation) > state.level
             ):
                 # Refuse the operation exactly as an older version would.
                 lock_rules.refuse_malformed(state, origin, Malformed("unknown operation"), out)

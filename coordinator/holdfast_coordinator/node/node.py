@@ -26,12 +26,8 @@ import structlog
 from holdfast._version import __version__
 from holdfast.table.containers.steps import Steps
 from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry, peek_format_level
-from holdfast.table.formats.levels import (
-    LOWEST_LEVEL,
-    SUPPORTED_LEVELS,
-    FormatLevelRange,
-    required_level,
-)
+from holdfast.table.formats.layouts import required_level
+from holdfast.table.formats.levels import LOWEST_LEVEL, SUPPORTED_LEVELS, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, cast
 import aiohttp
 import pytest
 
-from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL, required_level
+from holdfast.table.formats.layouts import required_level
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine

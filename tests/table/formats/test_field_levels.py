@@ -10,9 +10,10 @@ import pytest
 from msgspec.structs import astuple, fields
 
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.table.formats import levels
+from holdfast.table.formats import layouts
 from holdfast.table.formats.codec import encode_lock_options, encode_operation
-from holdfast.table.formats.levels import FIELD_LEVELS, HIGHEST_LEVEL, required_level
+from holdfast.table.formats.layouts import required_level
+from holdfast.table.formats.levels import FIELD_LEVELS, HIGHEST_LEVEL
 from holdfast.table.operations import (
     Acquire,
     Attempt,
@@ -28,7 +29,7 @@ from holdfast_jepsen.model.reference.machine import required_format_level
 
 
 def find_struct_types(annotation):
-    for kind in levels.list_struct_types(annotation):
+    for kind in layouts.list_struct_types(annotation):
         yield kind
         for each in fields(kind):
             yield from find_struct_types(each.type)

@@ -21,13 +21,8 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec.structs import astuple
 
-from holdfast.table.formats.levels import (
-    HIGHEST_LEVEL,
-    LEVEL_MAX,
-    LOWEST_LEVEL,
-    OPERATION_LEVELS,
-    derive_layout,
-)
+from holdfast.table.formats.layouts import OPERATION_LEVELS, derive_layout
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LEVEL_MAX, LOWEST_LEVEL
 from holdfast.table.formats.packing import MalformedData, pack, unpack
 from holdfast.table.operations import (
     DEFAULT_TERMS,
