@@ -269,6 +269,9 @@ class Code(StrEnum):
     UNKNOWN_OUTCOME = "unknown_outcome"  # 504: may have taken effect; retry with the same id
 
 
+DONE_CODES: Final = frozenset({Code.ALREADY_DONE, Code.DECLINED})
+"""The refusals of a duplicate, whose work has a stored result."""
+
 HTTP_STATUS: Final[dict[Code, int]] = {
     Code.BAD_REQUEST: 400,
     Code.UNAUTHENTICATED: 401,

@@ -9,6 +9,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
 from kit.cluster import ClusterFactory
 from kit.waiting import until
@@ -169,3 +170,31 @@ async def test_killing_node_of_waiter_leaves_no_orphaned_lock(
     await until(
         lambda: caller.holders(leader), lambda holders: not holders, seconds_max=WITHIN_SECONDS
     )
+
+
+async def test_leader_answers_duplicates_without_log_entries_until_their_key_is_reopened(
+    caller: Caller,
+) -> None:
+    leader, runs = await caller.leader(), []
+
+    async def read_commit_index() -> int:
+        return int((await caller.get(leader, "/v1/cluster"))["commit_index"])
+
+    async with holdfast.connect(caller.cluster.url(leader)) as client:
+
+        @client.once(KEY)
+        async def work() -> int:
+            runs.append(None)
+            return len(runs)
+
+        async def repeats_write_nothing() -> bool:
+            before = await read_commit_index()
+            assert [await work() for _ in range(5)] == [1] * 5
+            return await read_commit_index() < before + 5
+
+        await until(repeats_write_nothing)
+        closed = (await caller.get(leader, f"/v1/locks?key={KEY}"))["closed"]
+        body = {"key": KEY, "token": closed["token"], "reason": "not done", "operator": "olga"}
+        follower = next(name for name in caller.cluster.names if name != leader)
+        assert (await caller.ask(follower, "/v1/locks/resolve", body))[0] == 200
+        assert await work() == 2

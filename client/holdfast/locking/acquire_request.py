@@ -36,7 +36,9 @@ from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import NOT_ACQUIRED_CODES, SESSION_GONE_CODES, capped_wait_ms
 from holdfast.connection.retry import find_end_of_step
+from holdfast.connection.stream.pending_call import PendingCall
 from holdfast.connection.stream.stream_frames import acquire_entry
+from holdfast.connection.transport import UnansweredTry
 from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.keys.key_twins import TwinnedKeys
 from holdfast.keys.key_validation import describe_keys
@@ -161,6 +163,9 @@ class AcquireRequest(msgspec.Struct, eq=False):
             self.session.stop_accepting_acquires()
         try:
             final = await self._send_until_answered(ends, give_up_at, first)
+            if final is not None and _may_miss_other_tries(final, first):
+                again = UnansweredTry(final.response.endpoint, self.session.requester.clock.now())
+                final = await self._send_until_answered(ends, give_up_at, again)
             return Lapse.LAPSED if final is None else self._read_answer(final)
         except Unreachable:
             self.hold.refuse()  # so there is nothing to cancel
@@ -228,7 +233,14 @@ class AcquireRequest(msgspec.Struct, eq=False):
         wait_ms = capped_wait_ms(wait) if wait > 0.0 else 0
         terms = None if call.options is DEFAULTS else call.options.body(self.format_level)
         return acquire_entry(
-            self.session.id, request_id, call.keys, wait_ms, settled, self.caller_name, terms
+            self.session.id,
+            request_id,
+            call.keys,
+            wait_ms,
+            settled,
+            self.caller_name,
+            terms,
+            self.format_level,
         )
 
     def _build_body(self, wait_ms: int) -> bodies.AcquireBody:
@@ -244,6 +256,15 @@ class AcquireRequest(msgspec.Struct, eq=False):
             context=self.caller_name,
             **self.call.options.body(self.format_level),
         )
+
+
+def _may_miss_other_tries(final: FinalResponse, first: FirstTry | None) -> bool:
+    """Return whether `final` may be the late answer to a first try, which a leader gives to a duplicate without remembering it.
+
+    A later try could then still be granted. The lock table remembers the answer to one more try, and that covers them all.
+    """
+    is_late_and_repeated = isinstance(first, PendingCall) and final.may_have_acted
+    return is_late_and_repeated and final.response.code in wire.DONE_CODES
 
 
 def _decode_grant(response: Response) -> GrantResponse:

@@ -103,10 +103,20 @@ class AcquireWithOptionsEntry(ShortAcquireEntry):
     require_clean: bool = False
 
 
-class AcquireEntry(AcquireWithOptionsEntry):
-    """An acquire request with all fields, including the optional `attempt` that `once` sends."""
+class AcquireWithAttemptEntry(AcquireWithOptionsEntry):
+    """An acquire request with all fields of the HTTP body, including the optional `attempt` that `once` sends."""
 
     attempt: bodies.OnceAttemptBody | None = None
+
+
+class AcquireEntry(AcquireWithAttemptEntry):
+    """An acquire request with `first_try`, which nodes accept from format level 13 on.
+
+    With that flag, the leader may answer `already_done` or `declined` without remembering it, so the answer covers no other try.
+    Plain HTTP has no such flag, because a proxy may repeat a request without its client's knowledge.
+    """
+
+    first_try: bool = False
 
 
 class ShortReleaseEntry(RequestEntry, tag=stream_wire.RELEASE):

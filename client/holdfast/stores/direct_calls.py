@@ -40,6 +40,7 @@ PAUSE_SECONDS: Final = 5.0
 
 _REQUEST_TYPES: Final[dict[type[entries.Entry], Any]] = {
     entries.ShortAcquireEntry: bodies.AcquireBody,
+    entries.AcquireWithAttemptEntry: bodies.AcquireBody,
     entries.AcquireEntry: bodies.AcquireBody,
     entries.ShortReleaseEntry: bodies.ReleaseBody,
     entries.ShortCompleteEntry: bodies.CompleteBody,

@@ -2,8 +2,8 @@
 
 The path is: caller -> `submit` -> forwarding -> leader's batcher -> log -> every node's table -> response.
 
-A node answers a caller only after applying the operation to its own lock table, never from a peer's message. Only `apply` changes
-the table, and everything runs on one event loop.
+A node answers a caller only after applying the operation to its own lock table, never from a peer's message. The one exception is
+the leader's fast path in `duplicates`. Only `apply` changes the table, and everything runs on one event loop.
 
 The parts are `load_shedding` and `throttle` (load limits), `submissions` (pending requests), `forwarding` (to the leader),
 `batcher` and `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers),
@@ -40,6 +40,7 @@ from holdfast_coordinator.node.compaction import capture_table
 from holdfast_coordinator.node.diagnostics.divergence import ENTRIES_PER_DIGEST, DivergenceCheck
 from holdfast_coordinator.node.diagnostics.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
+from holdfast_coordinator.node.duplicates import DuplicateResponder
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
 from holdfast_coordinator.node.founding import encode_first_entry
 from holdfast_coordinator.node.leader_loss import LeaderLoss
@@ -195,6 +196,7 @@ class Node:
             name, engine, self._table, self._forwarding, self._submissions, clock_ns
         )
         self._cleanup = CleanupDriver(engine, self._forwarding, self._throttle)
+        self._duplicates = DuplicateResponder(engine, self._table, self._admit_delayed)
         self._leader_loss = LeaderLoss(name, engine)
         self._leader_loss_timer: asyncio.TimerHandle | None = None
         self._is_cut_off = False
@@ -210,6 +212,7 @@ class Node:
         """Stop the node and give every waiting caller an unknown outcome."""
         if self._housekeeping is not None:
             self._housekeeping.cancel()
+        self._duplicates.give_up_all()
         self._forwarding.stop()
         self._throttle.stop()
         self._cleanup.stop()
@@ -289,13 +292,15 @@ class Node:
             if self._throttle.is_active and self._is_new_work(submission.operation):
                 self._throttle.delay(submission)
                 continue
+            if submission.is_first_try and self._duplicates.try_take(submission):
+                continue
             pending.admitted.append(submission)
             if has_only_renewals and type(submission.operation) is not RenewSession:
                 has_only_renewals = False
-        if has_only_renewals:
-            self._forwarding.schedule_delayed_forward()
-        else:
+        if not has_only_renewals:
             self._forwarding.forward_soon()
+        elif pending.admitted:
+            self._forwarding.schedule_delayed_forward()
 
     def abandon(self, submission: Submission) -> None:
         """Withdraw a submission whose caller has disconnected, releasing a grant that it cannot retrieve."""
@@ -738,6 +743,7 @@ class Node:
             forwarding.submit_internal_operation(Barrier())
         if leader == self.name:
             forwarding.reset_batcher_if_new_leader(term)
+        self._duplicates.give_up_all()
         forwarding.resend_outstanding()
         self._orphans.restart_grace_periods()
         self._watch_for_leader(leader, term)
@@ -863,6 +869,7 @@ class Node:
         )
         self._update_throttle()
         self._exchange_reports()
+        self._duplicates.give_up_overdue(now_ns)
         self._time_out_requests()
         self._orphans.withdraw_unclaimed_waiters(now_ns)
         self._forwarding.resend_if_stalled(now_ns)

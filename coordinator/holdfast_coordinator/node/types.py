@@ -57,10 +57,11 @@ class Submission:
     Attributes:
         sequence: The operation's sequence number, or 0 until one is assigned.
         abandoned: Whether the caller has stopped waiting.
+        is_first_try: Whether the client lets the node refuse a duplicate without the log (`duplicates`).
         is_answered: Whether no response is needed, because one was delivered or the caller disconnected.
     """
 
-    __slots__ = ("abandoned", "admitted_ns", "operation", "sequence")
+    __slots__ = ("abandoned", "admitted_ns", "is_first_try", "operation", "sequence")
 
     is_answered: bool
 
@@ -69,6 +70,7 @@ class Submission:
         self.admitted_ns = admitted_ns
         self.sequence = 0
         self.abandoned = False
+        self.is_first_try = False
 
     def respond(self, outcome: TableOutcome | Unknown) -> None:
         """Deliver the outcome to the caller; called at most once, and must be fast and not raise."""

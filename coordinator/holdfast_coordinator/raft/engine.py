@@ -251,6 +251,14 @@ class Engine:
         """Schedule a round, because the host may have entries to propose."""
         self._scheduler.schedule_round()
 
+    def confirm_read(self, on_confirmed: Callable[[], None]) -> bool:
+        """Call `on_confirmed` once a quorum has confirmed that the host's state is current; return False if that cannot begin."""
+        kernel = self._scheduler.running_kernel
+        if kernel is None or not kernel.confirm_read(on_confirmed):
+            return False
+        self._scheduler.schedule_round()
+        return True
+
     def send_to_peer(self, peer: str, payload: bytes) -> bool:
         """Send an application message to a peer, in order on the current connection.
 

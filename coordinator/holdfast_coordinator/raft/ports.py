@@ -6,7 +6,7 @@ only when continuing would be unsafe; the engine then stops permanently.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
@@ -345,6 +345,13 @@ class EnginePort(Protocol):
 
     def request_round(self) -> None:
         """Request a call of `Host.next_entry_payload` soon, if this node is the leader."""
+
+    def confirm_read(self, on_confirmed: Callable[[], None]) -> bool:
+        """Call `on_confirmed` once it is certain that the host's state, as it is now, has every committed entry.
+
+        Only a leader that has applied its commits can confirm that; any other node returns False. The call never comes if the
+        leader or the term changes first. All members must be newer than 0.8.0.
+        """
 
     def send_to_peer(self, peer: str, payload: bytes) -> bool:
         """Send an application message; return False if the peer is disconnected or its buffer is full."""

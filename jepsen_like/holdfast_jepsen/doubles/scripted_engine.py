@@ -5,7 +5,7 @@ All state machines share one list of entries. The test chooses the leader, drops
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NoReturn
 
 from holdfast.protocol.cluster.node_report import BacklogStatus, TimingStatus
@@ -97,6 +97,10 @@ class ScriptedEngine:
     def request_round(self) -> None:
         """Append the leader's pending entries immediately."""
         self.log.append_pending_entries()
+
+    def confirm_read(self, on_confirmed: Callable[[], None]) -> bool:
+        """Confirm no read, so that every operation goes through the log."""
+        return False
 
     def send_to_peer(self, peer: str, payload: bytes) -> bool:
         """Queue an application message for the next `ScriptedLog.deliver_messages`."""

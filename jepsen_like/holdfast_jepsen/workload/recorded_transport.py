@@ -101,6 +101,7 @@ def _decode_request(entry: Entry) -> Request:
     """Convert a request from the form in which it is queued on a WebSocket back into an ordinary request object."""
     fields = asdict(entry)
     del fields["call"]
+    fields.pop("first_try", None)
     if (names := fields.pop("names", None)) is not None:
         fields["key" if isinstance(names, str) else "keys"] = names
     (request_type,) = (body for body, each in ENTRY_TYPES.items() if issubclass(each, type(entry)))

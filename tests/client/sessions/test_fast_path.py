@@ -151,3 +151,55 @@ async def test_option_unknown_to_the_fast_path_is_sent_over_http(
     assert [each["priority"] for each in node.plain] == [3, 3]
     assert ACQUIRE not in node.fast_operations
     assert stream_frames.encode_request(PriorityBody("k", session="s", request_id=1)) is not None
+
+
+class SlowLeader(ScriptedNode):
+    """A node that answers the first try of an acquire as done, once a hedge is on its way. The hedge gets no answer."""
+
+    def __init__(self, clock: Any) -> None:
+        done = [REFUSED, 0, 409, {"code": "already_done"}]
+        super().__init__(clock, [[None]], {ACQUIRE: done}, fast=True)
+        self._replies[OPEN] += [None, 13]
+        self._slow: tuple[PendingCall, Any] | None = None
+
+    def try_queue_request(self, entry: stream_frames.Entry, seconds: float) -> PendingCall:
+        call = super().try_queue_request(entry, seconds)
+        if getattr(entry, "first_try", False):
+            self._slow = call, call.future.result()
+            call.sent_at -= 1
+            call.future = overdue = asyncio.Future()
+
+            def report_as_slow() -> None:
+                call.future = asyncio.Future()
+                overdue.set_result(None)
+
+            asyncio.get_running_loop().call_soon(report_as_slow)
+        return call
+
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+        if self._slow is not None:
+            (call, answer), self._slow = self._slow, None
+            call.future.set_result(answer)
+            await asyncio.Future()
+        return await super().send_once(endpoint, request, seconds=seconds)
+
+    async def probe(self, endpoint: str, *, seconds: float) -> bool:
+        return False
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        pass
+
+
+async def test_done_answer_to_a_first_try_is_not_final_while_another_try_is_open(
+    clock: Any,
+) -> None:
+    """The cluster does not remember that answer, so the hedge may be granted. Only a further try can tell."""
+    node = SlowLeader(clock)
+    ports = Ports(clock, lambda: 0.0, lambda: "s" * 16, node)
+    async with (
+        AsyncClient(Settings(("a", "b")), ports) as client,
+        Lock(client, ("k",), AttemptOptions(digest="d")) as grant,
+    ):
+        assert grant.token == 7
+    first, last = (each for each in node.entries if each[0] == ACQUIRE)
+    assert first == [*last, True]

@@ -12,10 +12,14 @@ import pytest
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import (
     Acquire,
+    Attempt,
+    Complete,
     OpenSession,
     Operation,
     Release,
     RenewSession,
+    Resolve,
+    Terms,
 )
 from holdfast.table.outcomes import (
     Granted,
@@ -27,10 +31,15 @@ from holdfast.table.outcomes import (
 )
 from holdfast_coordinator.node import batcher, node
 from holdfast_coordinator.node.batcher import ENTRY_BYTES_MAX
+from holdfast_coordinator.node.duplicates import CONFIRMATION_MS_MAX
 from holdfast_coordinator.node.load_shedding import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.orphans import PEER_DISCONNECTED_MS
-from holdfast_coordinator.node.submissions import NO_LEADER_AFTER_MS, UNKNOWN_AFTER_MS
+from holdfast_coordinator.node.submissions import (
+    NO_LEADER_AFTER_MS,
+    UNKNOWN_AFTER_MS,
+    FutureSubmission,
+)
 from holdfast_coordinator.node.types import AdminRefused, MovedMember, Unknown
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
@@ -714,3 +723,61 @@ async def test_all_callers_are_answered_and_tables_converge_after_leader_changes
     assert not any(isinstance(each.result(), Unknown) for each in last)
     assert all(each.done() for each in cluster.asked)
     assert len({each.machine.state_hash() for each in cluster.nodes.values()}) == 1
+
+
+ATTEMPT = Terms(attempt=Attempt("k", "digest"))
+
+
+async def send_duplicate(
+    cluster: Cluster, name: str = "n1", *, is_first_try: bool = True
+) -> tuple[asyncio.Future[Any], list[Any]]:
+    """Finish some work and repeat it. Return the duplicate's future, and the callbacks that would confirm the node's reads."""
+    for follower in ("n2", "n3"):  # their version reports raise the format level
+        cluster.nodes[follower].on_peer_connected("n1")
+    await done(cluster, "n1", OpenSession(SESSION, 10_000))
+    await done(cluster, "n1", Acquire(("k",), SESSION, request_id=1, terms=ATTEMPT))
+    await done(cluster, "n1", Complete(SESSION, 1, "1", 60_000))
+    reads: list[Any] = []
+    cluster.log.engines[name].confirm_read = lambda callback: not reads.append(callback)
+    duplicate = Acquire(("k",), SESSION, request_id=2, terms=ATTEMPT)
+    submission = FutureSubmission(duplicate, cluster.now_ns)
+    submission.is_first_try = is_first_try
+    cluster.nodes[name].submit_all([submission])
+    await cluster.settle()
+    return submission.future, reads
+
+
+async def test_leader_answers_a_duplicate_without_an_entry_once_it_is_confirmed(
+    cluster: Cluster,
+) -> None:
+    future, [confirm] = await send_duplicate(cluster)
+    assert not future.done()
+    confirm()
+    await cluster.settle()
+    assert future.result().code == "already_done"
+    assert not cluster.nodes["n1"].machine.has_stored_request_id(SESSION, 2)
+
+
+@pytest.mark.parametrize(("name", "is_first_try"), [("n2", True), ("n1", False)])
+async def test_duplicate_at_a_follower_or_without_the_flag_is_remembered(
+    cluster: Cluster, name: str, is_first_try: bool
+) -> None:
+    future, reads = await send_duplicate(cluster, name, is_first_try=is_first_try)
+    assert (future.result().code, reads) == ("already_done", [])
+    assert cluster.nodes[name].machine.has_stored_request_id(SESSION, 2)
+
+
+@pytest.mark.parametrize("is_deposed", [False, True])
+async def test_unconfirmed_duplicate_goes_to_the_log_and_sees_that_its_key_was_reopened(
+    cluster: Cluster, is_deposed: bool
+) -> None:
+    future, [confirm] = await send_duplicate(cluster)
+    await done(cluster, "n2", Resolve("k", 1, "not done", "olga"))
+    if is_deposed:
+        cluster.log.elect("n2")
+    else:
+        cluster.advance_ms(CONFIRMATION_MS_MAX)
+        cluster.run_housekeeping()
+    confirm()
+    await cluster.settle()
+    assert isinstance(future.result(), Granted)

@@ -13,6 +13,7 @@ from holdfast.locking.waiter import Waiter
 from holdfast.payments.flow import PaymentCall
 from holdfast_coordinator.node.cleanup_driver import CleanupDriver
 from holdfast_coordinator.node.node import Node
+from holdfast_jepsen.mutation.scoreboard.duplicate_mutants import DUPLICATE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.lookup_mutants import LOOKUP_MUTANTS
 from holdfast_jepsen.nemesis.generators import draw_scripts
 from holdfast_jepsen.sim.library.batches import run_batch
@@ -46,6 +47,12 @@ def test_walks_of_one_seed_detect_a_mutant_of_each_rule(mutant):
     with mutant.applied():
         (violation,) = SCENARIOS[mutant.options["scenario"]].also_check(0)
     assert "Mismatch" in violation
+
+
+@pytest.mark.parametrize("mutant", DUPLICATE_MUTANTS, ids=lambda each: each.name)
+def test_scenario_reports_a_duplicate_that_a_stale_leader_has_answered(mutant):
+    results = (run(seed, run_options=mutant.run_options()) for seed in range(10))
+    assert any("answered a duplicate" in reason for each in results for reason in each.reasons)
 
 
 @pytest.mark.release

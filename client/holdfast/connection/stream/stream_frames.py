@@ -24,6 +24,7 @@ from holdfast.protocol.stream_entries import (
     ShortReleaseEntry,
 )
 from holdfast.results.granted import GrantBody, GrantResponse, build_grant_response
+from holdfast.wire import UNSTATED_FORMAT_LEVEL
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -76,8 +77,9 @@ def acquire_entry(
     settled: int,
     context: str | None,
     terms: dict[str, Any] | None,
+    format_level: int,
 ) -> Entry | None:
-    """Build the WebSocket message for a simple acquire. Return None if `terms` has options that this fast path does not support."""
+    """Build the first try of a simple acquire. Return None if `terms` has options that this fast path does not support."""
     names = keys[0] if len(keys) == 1 else list(keys)
     if not terms:
         return ShortAcquireEntry(
@@ -85,9 +87,10 @@ def acquire_entry(
         )
     if len(terms) > 1 or (attempt := terms.get("attempt")) is None:
         return None
-    return entries.AcquireEntry(
-        0, session, request_id, names, wait_ms, settled or None, None, context, attempt=attempt
-    )
+    fields = (0, session, request_id, names, wait_ms, settled or None, None, context)
+    if format_level > UNSTATED_FORMAT_LEVEL:
+        return entries.AcquireEntry(*fields, attempt=attempt, first_try=True)
+    return entries.AcquireWithAttemptEntry(*fields, attempt=attempt)
 
 
 def release_entry(session: str, token: int) -> Entry:

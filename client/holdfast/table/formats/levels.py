@@ -29,7 +29,8 @@ data of a level that it does not know.
            a refusal is stored without its result (`stored_refusals.py`);
            the condition of a `resolve` also covers whether the key is pending (`resolution.py`)
     13     a verification period can refuse attempts without a lookup (`verification.py`); an attempt can confirm a grant from
-           the queue; a payment's key is closed only after booking, and `once` cannot take its doubt (`doubts.py`, `attempts.py`)
+           the queue; a payment's key is closed only after booking, and `once` cannot take its doubt (`doubts.py`, `attempts.py`);
+           a leader answers the first try of a duplicate without an entry (`duplicates.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -104,6 +105,9 @@ ORDERED_CLEANUP_LEVEL: Final = 12
 
 REFUSAL_RETENTION_LEVEL: Final = 12
 """The format level from which a refusal is stored without its result, which therefore ends with its retention."""
+
+FIRST_TRIES_LEVEL: Final = 13
+"""The format level from which every node knows the messages with which a leader answers a duplicate without a log entry."""
 
 PENDING_CONDITION_LEVEL: Final = 12
 """The format level from which the condition of a `resolve` can say whether the key was pending."""

@@ -241,6 +241,7 @@ class StreamConnection:
             call.operation = operation
             call.admitted_ns = call.sequence = 0
             call.abandoned = call.is_answered = False
+            call.is_first_try = type(entry) is stream_entries.AcquireEntry and entry.first_try
             call.connection = self
             call.number = entry.call
             call.started_at = started_at

@@ -92,7 +92,8 @@ class Follower:
             case message_filter.NoNewEntries():
                 message["commit_index"] = min(append.commit_index, plan.verified)
                 replica.port.deliver(peer, message)
-                if append.entries or not self._is_recently_acknowledged(peer, plan.verified):
+                is_awaited = append.entries or append.wants_ack
+                if is_awaited or not self._is_recently_acknowledged(peer, plan.verified):
                     ack = Ack(replica.raft.term, plan.verified + 1, True, False, append.stamp)
                     self._send_ack(peer, ack)
             case message_filter.LogMismatch():

@@ -16,6 +16,7 @@ The kernel's components share one `Replica`:
     leadership_transfer  handing leadership to another node
     slow_leader          handing leadership to a node with a faster disk
     replication          the leader's side: proposals, appends, acknowledgements, snapshot offers
+    confirmation         confirming a leader's reads with a quorum
     follower             the follower's side: appends and acknowledgements
     install_snapshot     replacing the local log with a leader's snapshot
     repair               replacing a damaged snapshot with the leader's, or resuming from the node's own files
@@ -32,6 +33,7 @@ from typing import TYPE_CHECKING, Any
 from holdfast.protocol.cluster.node_report import TimingStatus
 from holdfast_coordinator.raft.core import message_filter, messages, pysyncobj_adapter, sync_history
 from holdfast_coordinator.raft.core.apply import EntryApplier
+from holdfast_coordinator.raft.core.confirmation import ReadConfirmation
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.follower import Follower
 from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
@@ -105,7 +107,10 @@ class Kernel:
         self._election = Election(
             replica, self._new_directories, self._timeouts, self._notify_host_of_leader_change
         )
-        self._replication = Replication(replica, self._new_directories, self._transfer, snapshots)
+        self._reads = ReadConfirmation(replica)
+        self._replication = Replication(
+            replica, self._new_directories, self._transfer, snapshots, self._reads
+        )
         self._follower = Follower(replica, self._election, self._new_directories, self._membership)
         self._repair = StoreRepair(replica, self._transfer, self._membership, snapshots)
         self._installer = SnapshotInstaller(
@@ -557,6 +562,12 @@ class Kernel:
             self._paused_handover_at = now + PAUSED_HANDOVER_SECONDS
             self.transfer_leadership()
 
+    def confirm_read(self, on_confirmed: Callable[[], None]) -> bool:
+        """Begin to confirm that the host's state is current, as `EnginePort.confirm_read` describes."""
+        # A new leader learns what its predecessors have committed only by committing an entry of its own.
+        has_all_commits = self.has_own_term_commit and self.applied_index == self.commit_index
+        return has_all_commits and self._reads.add_read(on_confirmed)
+
     def report_damage(self, reason: str) -> None:
         """Suspend the state machine until its damaged snapshot is repaired, or raise `SnapshotError` if repair is unsupported."""
         self._is_tick_due = True
@@ -705,6 +716,7 @@ class Kernel:
         self._announced_leader = (name, term)
         self._replication.cancel_snapshot_transfers()
         self._slow_leader.reset()
+        self._reads.reset()
         self._timeouts.on_leader_change(name, term)
         self._replica.host.on_leader_change(name, term)
 

@@ -80,6 +80,8 @@ class Append(msgspec.Struct, frozen=True):
     """The term and command of each log entry."""
     unstored_commits: int = 0
     """The number of committed entries that the leader's own disk still lacks. Zero is not encoded."""
+    wants_ack: bool = False
+    """Whether a read waits for the acknowledgement (`confirmation`). It is encoded in the message's kind, which 0.8.0 lacks."""
 
 
 class Ack(msgspec.Struct, frozen=True):
@@ -276,6 +278,7 @@ _TIMEOUT_NOW, _LEADERSHIP_TRANSFER_REQUEST, _ADMIT_REQUEST, _ADMITTED_DIRECTORIE
 _SNAPSHOT_OFFER, _SNAPSHOT_CHUNK, _SNAPSHOT_RESPONSE = 10, 11, 12
 _MEMBERS, _CHANGE_REQUEST, _CHANGE_RESPONSE = 14, 15, 16
 _REPAIR_REQUEST = 17
+_APPEND_THAT_WANTS_ACK = 18
 
 REFUSAL_CHARS_MAX = 2_000
 """Maximum length of the code or detail text in a refused membership change."""
@@ -286,7 +289,7 @@ def encode(message: Message) -> list[Any]:
     match message:
         case Append():
             return [
-                _APPEND,
+                _APPEND_THAT_WANTS_ACK if message.wants_ack else _APPEND,
                 message.term,
                 message.commit_index,
                 message.prev_index,
@@ -351,8 +354,8 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
         raise MessageError("a message must be an array that starts with its kind")
     kind = raw[0]
     fields = raw[1:]
-    if kind == _APPEND:
-        return _decode_append(fields, entry_bytes_max)
+    if kind in (_APPEND, _APPEND_THAT_WANTS_ACK):
+        return _decode_append(fields, entry_bytes_max, wants_ack=kind == _APPEND_THAT_WANTS_ACK)
     if kind == _ACK:
         return _decode_ack(fields)
     if kind == _VOTE_REQUEST:
@@ -386,7 +389,7 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
     raise MessageError(f"unknown message kind {kind}")
 
 
-def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
+def _decode_append(fields: list[Any], entry_bytes_max: int, *, wants_ack: bool) -> Append:
     if len(fields) not in (6, 7) or not isinstance(fields[5], list) or fields[6:] == [0]:
         raise MessageError(
             "an append message must have five numbers, an array, and at most one positive number"
@@ -409,8 +412,9 @@ def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
             validate_log_entry(command, entry_bytes_max)
         entries.append((entry_term, command))
         floor = entry_term
+    unstored = unstored_commits[0] if unstored_commits else 0
     return Append(
-        term, commit_index, prev_index, prev_term, stamp, tuple(entries), *unstored_commits
+        term, commit_index, prev_index, prev_term, stamp, tuple(entries), unstored, wants_ack
     )
 
 

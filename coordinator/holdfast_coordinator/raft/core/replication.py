@@ -32,6 +32,7 @@ from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotSender
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from holdfast_coordinator.raft.core.confirmation import ReadConfirmation
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
     from holdfast_coordinator.raft.core.replica import Replica
     from holdfast_coordinator.raft.membership.new_directories import NewDirectories
@@ -60,10 +61,12 @@ class Replication:
         new_directories: NewDirectories,
         transfer: LeadershipTransfer,
         snapshots: SnapshotStore | None,
+        reads: ReadConfirmation,
     ) -> None:
         self._replica = replica
         self._new_directories = new_directories
         self._transfer = transfer
+        self._reads = reads
         self._snapshots = (
             None if snapshots is None else SnapshotSender(snapshots, replica.config.heartbeat_s)
         )
@@ -189,6 +192,7 @@ class Replication:
         heard_at[node] = max(heard_before, sent_at)
         if ack.success:
             self._finish_snapshot_transfer(peer, ack.next_index - 1)
+            self._reads.on_ack(peer, ack.stamp)
         if reset:
             self._reset_stamp[peer] = replica.stamp
             matches = raft.match_index[node]
@@ -330,7 +334,10 @@ class Replication:
         replica, raft = self._replica, self._replica.raft
         commit_index, durable_index = raft.commit_index, replica.journal.durable_index
         unstored, stamp = max(commit_index - durable_index, 0), replica.next_timestamp()
-        return Append(raft.term, commit_index, prev_index, prev_term, stamp, entries, unstored)
+        wants_ack = self._reads.is_awaited
+        return Append(
+            raft.term, commit_index, prev_index, prev_term, stamp, entries, unstored, wants_ack
+        )
 
     def _send_commit_notice(self) -> None:
         """Send the commit index to the up-to-date peers at which clients are waiting."""

@@ -27,6 +27,7 @@ from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.mutation.scoreboard import repair_mutants, store_mutants, table_mutants
 from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.duplicate_mutants import DUPLICATE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.http_mutants import HTTP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.lookup_mutants import LOOKUP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
@@ -251,6 +252,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *ONCE_MUTANTS,
     *PAYMENT_MUTANTS,
     *LOOKUP_MUTANTS,
+    *DUPLICATE_MUTANTS,
     *CLIENT_MUTANTS,
     *WATCH_MUTANTS,
     *OUTAGE_MUTANTS,

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.sim.reach import (
     clients,
+    duplicates,
     duties,
     lifecycle,
     lookups,
@@ -41,6 +42,7 @@ _AREAS: Final = (
     progress,
     duties,
     lookups,
+    duplicates,
 )
 PROBES: Final[tuple[Probe, ...]] = tuple(probe for area in _AREAS for probe in area.PROBES)
 SCENARIOS: Final[dict[str, RunOptions]] = {

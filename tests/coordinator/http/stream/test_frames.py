@@ -27,6 +27,7 @@ def test_websocket_request_has_the_same_fields_as_the_equivalent_http_body(entry
     if issubclass(entry, stream_entries.ShortAcquireEntry):
         # `names` replaces `key` and `keys`, and the stream has no implicit sessions.
         del actual["names"], expected["key"], expected["keys"], expected["ttl_ms"]
+        del actual["first_try"]  # a proxy may repeat a plain request
     assert actual.keys() == expected.keys()
     for name in actual.keys() - {"session", "request_id"}:  # the stream requires these two
         # `get_type_hints` drops the annotations that only document a field.
