@@ -91,6 +91,7 @@ def test_record_that_the_next_entry_could_expire_is_left_to_the_log():
     assert find_refusal(table.machine.state, DUPLICATE) is None
 
 
+@pytest.mark.slow
 def test_every_duplicate_in_random_walks_gets_the_outcome_of_the_log(monkeypatch):
     found = []
 
