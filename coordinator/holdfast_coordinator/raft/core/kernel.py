@@ -89,7 +89,7 @@ class Kernel:
         self._journal = journal
         self._snapshots = snapshots
         self._is_tick_due = True
-        """Whether anything other than a follower's new entries has arrived since the last tick."""
+        """Whether anything other than an append that a follower must acknowledge has arrived since the last tick."""
         self._announced_leader: tuple[str | None, int] = (None, -1)
         """The leader name and term last reported to the host."""
         self._replica = replica = Replica(config, journal, host, clock=clock, rng=rng)
@@ -411,7 +411,7 @@ class Kernel:
         match message:
             case messages.Append():
                 self._follower.on_append(peer, message)
-                if message.entries and not self._raft.is_leader:
+                if (message.entries or message.wants_ack) and not self._raft.is_leader:
                     self._is_tick_due = was_tick_due
             case messages.Ack():
                 needs_tick = self._on_ack(peer, message)
@@ -456,8 +456,8 @@ class Kernel:
     def tick(self) -> None:
         """Count a journal write that has ended, and run the election, commit, apply, proposal and replication work that is due.
 
-        A follower that has only received or stored entries since its last tick has no such work, and skips it so that its
-        acknowledgement leaves sooner. `sync_and_send` then applies the committed entries.
+        A follower that has only received or stored entries, or confirmed a read, since its last tick has no such work, and skips
+        it so that its acknowledgement leaves sooner. `sync_and_send` then applies the committed entries.
 
         Raises:
             EngineFailure: The write has failed. No message that waited for it is sent.
