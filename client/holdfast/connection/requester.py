@@ -33,7 +33,7 @@ from holdfast.connection.failures import RetryableFailure, RetryState, classify_
 from holdfast.connection.hedger import RECHECK_SECONDS, Hedger
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_TRY_SECONDS
 from holdfast.connection.open_tries import OpenTries
-from holdfast.connection.retry import FailureKind
+from holdfast.connection.retry import FailureKind, find_end_of_step
 from holdfast.connection.stream.pending_call import PendingCall
 from holdfast.connection.stream.stream_frames import (
     Entry,
@@ -58,7 +58,7 @@ from holdfast.runtime.warning_summary import WarningSummary
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.stream.stream_connection import StreamConnection
@@ -99,6 +99,8 @@ type FirstTry = Response | FailedTry | PendingCall | UnansweredTry
     a PendingCall    it is slow, and still open on the loop's stream      awaited further, and hedged when that is due
     an UnansweredTry a calling thread has stopped waiting for it          sent again; it may have acted
 """
+
+type EntryRunner = Callable[[str, Entry, float], Awaitable[GrantResponse | FirstTry | None]]
 
 
 @hashable_dataclass
@@ -159,11 +161,12 @@ class Requester:
         elif not places.try_enter():
             await places.enter(rank, self.clock.now())
         try:
+            give_up_at = self.clock.now() + admission.timeout
             if first is None and entry is not None:
                 first = await self.try_on_stream(entry, admission.first_try_seconds)
             final = _ACKNOWLEDGED_AT_ONCE
             if first is not ACKNOWLEDGED:
-                give_up_at = self.clock.now() + admission.timeout
+                give_up_at = find_end_of_step(give_up_at, self.clock.now(), admission.timeout)
                 final = await self.send_and_retry(
                     request, give_up_at=give_up_at, ended=ended, first=first
                 )
@@ -191,9 +194,13 @@ class Requester:
     ) -> GrantResponse | FirstTry | None:
         """Make the first try of a request on the open WebSocket. Return None if nothing was sent, as no connection is ready.
 
+        A SQL or Redis store has no WebSocket, and runs the request itself (`StoreTransport.try_entry`).
+
         Any outcome but a grant or `ACKNOWLEDGED` must go on to the general path as its `first`. That includes a slow call, which
         is returned still open. An acquire passes its `keys`, and the set that lists its call while it waits at the store.
         """
+        if (try_on_store := getattr(self.transport, "try_entry", None)) is not None:
+            return await self._try_on_store(try_on_store, entry, seconds)
         sent = self.send_on_fast_path(entry, seconds)
         if sent is None:
             return None
@@ -212,6 +219,15 @@ class Requester:
         return self.decode_first_response(
             entry, result, keys, sent.sent_at, sent.connection.endpoint
         )
+
+    async def _try_on_store(
+        self, try_entry: EntryRunner, entry: Entry, seconds: float
+    ) -> GrantResponse | FirstTry | None:
+        sent_at = self.clock.now()
+        first = await try_entry(self.endpoints.current, entry, min(seconds, TRY_SECONDS))
+        if first is not None and not isinstance(first, FailedTry):
+            self.hedger.budget.record_answer(sent_at, is_prompt=False)
+        return first
 
     def decode_first_response(
         self, entry: Entry, response: Entry, keys: tuple[str, ...], sent_at: float, endpoint: str

@@ -8,22 +8,18 @@ the request under the same id.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, Final
-
-from msgspec.structs import astuple
+from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.requester import ACKNOWLEDGED
 from holdfast.connection.transport import NotSent, UnansweredTry
 from holdfast.errors import Unsuitable
-from holdfast.protocol import bodies
 from holdfast.protocol import stream_entries as entries
-from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.protocol.problems import Problem
 from holdfast.results.granted import GrantResponse, build_grant_response
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
 from holdfast.stores.reclaiming import reports_absence
-from holdfast.stores.transport import LIMITS, problem_response, raise_session_required
+from holdfast.stores.transport import decode_entry, problem_response
 from holdfast.table.operations import Acquire, Operation
 from holdfast.table.outcomes import Granted
 
@@ -37,16 +33,6 @@ if TYPE_CHECKING:
 
 PAUSE_SECONDS: Final = 5.0
 """How long the fast path stays off after a failure. On a slow store each call would time out and run twice."""
-
-_REQUEST_TYPES: Final[dict[type[entries.Entry], Any]] = {
-    entries.ShortAcquireEntry: bodies.AcquireBody,
-    entries.AcquireWithAttemptEntry: bodies.AcquireBody,
-    entries.AcquireEntry: bodies.AcquireBody,
-    entries.ShortReleaseEntry: bodies.ReleaseBody,
-    entries.ShortCompleteEntry: bodies.CompleteBody,
-    entries.MarkEntry: bodies.MarkBody,
-}
-"""The request type of each entry that the fast path knows. A new field comes in a subclass, and so takes the general path."""
 
 
 class DirectCalls:
@@ -70,13 +56,8 @@ class DirectCalls:
     ) -> GrantResponse | FirstTry | None:
         """Run the request `entry` and return its outcome, or None if it had no effect and the event loop must run it."""
         sent_at = self._now()
-        if sent_at < self._paused_until or (kind := _REQUEST_TYPES.get(type(entry))) is None:
+        if sent_at < self._paused_until or (operation := decode_entry(entry)) is None:
             return None
-        request = entries.ENTRY_TYPES[kind](*astuple(entry))
-        try:
-            operation = CALLS_BY_TYPE[kind].operation(request, raise_session_required, LIMITS)
-        except Problem, UnicodeError:
-            return None  # the general path names the field
         if self._granted is not None:
             self._granted.record_request(operation)
         outcome = self._run(operation, seconds)

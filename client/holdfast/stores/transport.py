@@ -12,18 +12,21 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import msgspec
+from msgspec.structs import astuple
 
 from holdfast import wire
-from holdfast.connection.transport import NoResponse, NotSent, Response
+from holdfast.connection.requester import ACKNOWLEDGED
+from holdfast.connection.transport import FailedTry, NoResponse, NotSent, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations
+from holdfast.protocol import stream_entries as entries
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
 from holdfast.protocol.claims import Claims, DropWaitBody, ListClaimsBody
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, SessionAgesBody, StatusBody
 from holdfast.protocol.views import LockPage, LockState, RenewedView
-from holdfast.results.granted import GrantBody
+from holdfast.results.granted import GrantBody, GrantResponse, build_grant_response
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds
@@ -54,7 +57,7 @@ from holdfast.table.operations import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
@@ -64,6 +67,16 @@ if TYPE_CHECKING:
 ResponseBody = msgspec.Struct | GrantBody | dict[str, Any]
 
 LIMITS: Final = Limits()
+
+_REQUEST_TYPES: Final[dict[type[entries.Entry], Any]] = {
+    entries.ShortAcquireEntry: bodies.AcquireBody,
+    entries.AcquireWithAttemptEntry: bodies.AcquireBody,
+    entries.AcquireEntry: bodies.AcquireBody,
+    entries.ShortReleaseEntry: bodies.ReleaseBody,
+    entries.ShortCompleteEntry: bodies.CompleteBody,
+    entries.MarkEntry: bodies.MarkBody,
+}
+"""The request type of each entry that the fast path knows. A new field comes in a subclass, and so takes the general path."""
 
 STILL_HELD_MESSAGE: Final = "nothing was recorded, and the lock is still held"
 _RECORD_CALLS: Final[dict[Any, str]] = {
@@ -196,21 +209,54 @@ class StoreTransport:
             raise ClientClosed("the client was closed")
         sent_at = self._clock.now()
         try:
-            async with self._clock.timeout(seconds):
-                body = await self._dispatch_request(check_field_types(request), sent_at)
+            running = self._dispatch_request(check_field_types(request), sent_at)
+            body = await self._limit(endpoint, seconds, running)
         except (Refusal, Problem) as problem:
-            if isinstance(problem, Paused):
-                self._log_pause_once(problem.pause, endpoint)
-            return problem_response(problem, sent_at, endpoint)
-        except TimeoutError as error:
-            raise NoResponse(f"{endpoint} did not respond within {seconds:.3g} s") from error
+            return self._report_problem(problem, sent_at, endpoint)
         return success_response(body, sent_at, endpoint)
+
+    async def try_entry(
+        self, endpoint: str, entry: entries.Entry, seconds: float
+    ) -> GrantResponse | Response | FailedTry | None:
+        """Do what `send_once` does, for a release or an acquire without a wait. Return None for any other request.
+
+        This is the fast path of `Requester.try_on_stream`. It spares a success the bodies of the request and the response.
+        """
+        is_prompt = type(entry) is entries.ShortReleaseEntry or (
+            type(entry) is entries.ShortAcquireEntry and not entry.wait_ms
+        )
+        if self._is_closed or not is_prompt or (operation := decode_entry(entry)) is None:
+            return None
+        sent_at = self._clock.now()
+        try:
+            outcome = await self._limit(endpoint, seconds, self._run_recorded(operation, sent_at))
+        except (Refusal, Problem) as problem:
+            return self._report_problem(problem, sent_at, endpoint)
+        except (NotSent, NoResponse) as error:
+            return FailedTry(endpoint, error)
+        if type(outcome) is outcomes.Granted:
+            return build_grant_response(sent_at, outcome, outcome.keys, outcome.mode, outcome.limit)
+        return ACKNOWLEDGED
 
     async def aclose(self) -> None:
         """Close the store's connections."""
         if not self._is_closed:
             self._is_closed = True
             await self._store.aclose()
+
+    async def _limit[T](self, endpoint: str, seconds: float, running: Awaitable[T]) -> T:
+        try:
+            async with self._clock.timeout(seconds):
+                return await running
+        except TimeoutError as error:
+            raise NoResponse(f"{endpoint} did not respond within {seconds:.3g} s") from error
+
+    def _report_problem(
+        self, problem: Refusal | Problem, sent_at: float, endpoint: str
+    ) -> Response:
+        if isinstance(problem, Paused):
+            self._log_pause_once(problem.pause, endpoint)
+        return problem_response(problem, sent_at, endpoint)
 
     def _log_pause_once(self, pause: RunningPause, endpoint: str) -> None:
         if pause.token != self._logged_pause:
@@ -223,13 +269,7 @@ class StoreTransport:
             operation = call.operation(request, raise_session_required, LIMITS)
             if type(operation) is RenewSession:
                 return await self._renew_session(operation, sent_at)
-            self._store.granted.record_request(operation)
-            try:
-                outcome = await self._run_with_reclaim(operation)
-            except Refusal, NotSent, Unsuitable:
-                self._store.granted.record_no_effect(operation)
-                raise
-            self._store.granted.record_success(operation, outcome, sent_at)
+            outcome = await self._run_recorded(operation, sent_at)
             return build_outcome_body(call, outcome, is_attempt=is_attempt(operation))
         match request:
             case bodies.ReadLocksBody():
@@ -244,6 +284,18 @@ class StoreTransport:
                 status = single_node_status(self._store.name, time_ms)
                 return status if pause is None else {**status, "pause": pause}
         return cast("ResponseBody", await self._run_record_call(request))
+
+    async def _run_recorded(self, operation: Operation, sent_at: float) -> outcomes.TableOutcome:
+        """Run `operation`, and keep the client's copy of its holds up to date."""
+        granted = self._store.granted
+        granted.record_request(operation)
+        try:
+            outcome = await self._run_with_reclaim(operation)
+        except Refusal, NotSent, Unsuitable:
+            granted.record_no_effect(operation)
+            raise
+        granted.record_success(operation, outcome, sent_at)
+        return outcome
 
     async def _run_with_reclaim(self, operation: Operation) -> outcomes.TableOutcome:
         try:
@@ -322,6 +374,17 @@ class StoreTransport:
 
     def _raise_unsupported(self, limitation: str) -> NoReturn:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")
+
+
+def decode_entry(entry: entries.Entry) -> Operation | None:
+    """Return the operation of a request on a fast path. Return None if only the general path knows it, or can name its fault."""
+    if (kind := _REQUEST_TYPES.get(type(entry))) is None:
+        return None
+    request = entries.ENTRY_TYPES[kind](*astuple(entry))
+    try:
+        return CALLS_BY_TYPE[kind].operation(request, raise_session_required, LIMITS)
+    except Problem, UnicodeError:
+        return None
 
 
 def convert_acquire(operation: Acquire) -> StoreAcquireRequest | None:

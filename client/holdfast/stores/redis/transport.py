@@ -11,8 +11,10 @@ from holdfast.runtime.private_loop import PrivateLoop, needs_private_loop, note_
 from holdfast.stores.transport import StoreTransport
 
 if TYPE_CHECKING:
-    from holdfast.connection.transport import Response
+    from holdfast.connection.transport import FailedTry, Response
     from holdfast.protocol.requests import Request
+    from holdfast.protocol.stream_entries import Entry
+    from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
     from holdfast.stores.redis.store import RedisStore
 
@@ -40,6 +42,14 @@ class RedisTransport(StoreTransport):
         if self._private_loop is None:
             return await sending
         return await self._private_loop.run(sending)
+
+    async def try_entry(
+        self, endpoint: str, entry: Entry, seconds: float
+    ) -> GrantResponse | Response | FailedTry | None:
+        """Take the fast path only if the store is known to run on the caller's event loop."""
+        if self._callers_loop is None or self._private_loop is not None:
+            return None
+        return await super().try_entry(endpoint, entry, seconds)
 
     async def aclose(self) -> None:
         """Close the store's connections, and its private loop if it has one."""
