@@ -27,7 +27,7 @@ from holdfast.runtime import forks
 from holdfast.runtime.work_queue import PipeQueue, WorkQueue, has_greenlets, new_work_queue
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
 
 QUEUED_CALLS_MAX: Final = 10_000
@@ -37,6 +37,7 @@ BLOCKING_CALLS_MAX: Final = 32
 
 _CALLBACKS: Final = "callbacks"
 type _Reply = asyncio.Future[Any] | Future[Any] | queue.SimpleQueue[Any]
+type _Job = tuple[Callable[[], Any], _Reply | None]
 
 
 def is_patched_by_gevent() -> bool:
@@ -94,14 +95,13 @@ class DaemonThreadPool:
         self._exits = itertools.count(1)
         self._has_greenlets = has_greenlets()
         standard = queue_class or (queue.Queue if self._has_greenlets else queue.SimpleQueue)
-        self.queue: WorkQueue[tuple[Callable[[], Any], _Reply] | None] = new_work_queue(standard)
+        self.queue: WorkQueue[_Job | None] = new_work_queue(standard)
         self.started: int = 0
         self._is_closed = False
 
     def submit[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Queue `work` and return its future on the running event loop. A closed pool raises `ClientClosed`."""
-        if self._is_closed:
-            raise ClientClosed("the client was closed")
+        self.require_open()
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self.enqueue(work, done)
         return done
@@ -112,6 +112,15 @@ class DaemonThreadPool:
         if not self._is_on_demand or len(self._unfinished) > self.started:
             self.add_thread()
         self.queue.put((work, done))
+
+    def require_open(self) -> None:
+        """Raise `ClientClosed` if the pool is closed."""
+        if self._is_closed:
+            raise ClientClosed("the client was closed")
+
+    def run_soon(self, work: Callable[[], None]) -> None:
+        """Queue `work`, which reports its own outcome and must not raise. This starts no thread. A signal handler may call it."""
+        self.queue.put((work, None))
 
     def add_thread(self) -> None:
         """Start another thread, unless the pool has all of them. Raise `RuntimeError` if the first one cannot start."""
@@ -140,10 +149,7 @@ class DaemonThreadPool:
         """
         reply: queue.SimpleQueue[T | BaseException] = queue.SimpleQueue()
         self.queue.put((work, reply))
-        try:
-            return reply.get(timeout=seconds)
-        except queue.Empty:
-            return TimeoutError(f"no response within {seconds:.3g} s")
+        return wait_for_reply(reply, seconds)
 
     def close(self) -> None:
         """Let the threads exit after the queued work, without waiting for them."""
@@ -163,7 +169,10 @@ class DaemonThreadPool:
                 self.queue.release_pipe()
             self._at_end()
 
-    def _run_job(self, work: Callable[[], Any], done: _Reply) -> None:
+    def _run_job(self, work: Callable[[], Any], done: _Reply | None) -> None:
+        if done is None:
+            work()
+            return
         if (isinstance(done, asyncio.Future) and done.cancelled()) or (
             isinstance(done, Future) and not done.set_running_or_notify_cancel()
         ):
@@ -182,6 +191,34 @@ class DaemonThreadPool:
         else:
             done.put(result if error is None else error)
         del work, done, result, error  # the error's traceback refers to this frame
+
+
+def wait_for_reply[T](reply: queue.SimpleQueue[T], seconds: float) -> T | TimeoutError:
+    """Return the item of `reply`, or a `TimeoutError` if none comes within `seconds`."""
+    try:
+        return reply.get(timeout=seconds)
+    except queue.Empty:
+        return TimeoutError(f"no response within {seconds:.3g} s")
+
+
+def deliver_outcomes(
+    outcomes: Sequence[tuple[asyncio.Future[Any] | queue.SimpleQueue[Any], object]],
+) -> None:
+    """Give each reply its result or exception, from any thread. The futures must share one event loop, which is woken once."""
+    for_loop = []
+    for reply, outcome in outcomes:
+        if isinstance(reply, asyncio.Future):
+            for_loop.append((reply, outcome))
+        else:
+            reply.put(outcome)
+    if for_loop:
+        with contextlib.suppress(RuntimeError):  # the loop is closed, so no caller waits
+            for_loop[0][0].get_loop().call_soon_threadsafe(_resolve_futures, for_loop)
+
+
+def _resolve_futures(outcomes: Sequence[tuple[asyncio.Future[Any], object]]) -> None:
+    for done, outcome in outcomes:
+        _resolve_future(done, outcome, outcome if isinstance(outcome, BaseException) else None)
 
 
 def _resolve_future(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 
 import pytest
@@ -154,6 +155,28 @@ def test_another_worker_gets_through_wherever_a_call_is_cut(address, program):
 
     follow(address, lock_one_key, "creates the tables")
     assert cut_at_every_point(address, run_victim, lambda key: follow(address, program, key)) >= 2
+
+
+@pytest.mark.sampled("postgres_address")
+def test_another_worker_gets_through_wherever_a_batch_is_cut(postgres_address):
+    def list_keys(key):
+        return [f"{key}/{number}" for number in range(12)]
+
+    async def lock_together(relay, key):
+        async with holdfast.connect(relay.url, ttl=TTL) as hf:
+            assert await hf.acquire_lock(f"{key}-earlier")
+            with relay.counting():
+                await asyncio.gather(*map(hf.acquire_lock, list_keys(key)))
+                await asyncio.gather(*map(hf.release_lock, list_keys(key)))
+
+    def run_victim(relay, key):
+        asyncio.run(lock_together(relay, key))
+
+    def run_successor(key):
+        follow(postgres_address, lock_one_key, list_keys(key))
+
+    follow(postgres_address, lock_one_key, "creates the tables")
+    assert cut_at_every_point(postgres_address, run_victim, run_successor) >= 2
 
 
 @pytest.mark.release

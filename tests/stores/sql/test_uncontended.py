@@ -30,14 +30,17 @@ from holdfast.stores.sql.calls import (
     session_calls,
 )
 from holdfast.stores.sql.connections import pipeline
+from holdfast.stores.sql.dialect import fast_conditions
 from holdfast.stores.sql.dialect.fast_conditions import ACKNOWLEDGED_MAX
 from holdfast.stores.sql.dialect.fast_path import is_plain_request
 from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.losses.markers import CHECKED_PAUSE
+from holdfast.stores.sql.postgresql import batch_statements
+from holdfast.stores.sql.postgresql import fast_path as postgres_fast_path
 from holdfast.stores.sql.runner.batches import run_batch
 from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
-from holdfast.table.operations import Attempt, ForceRelease, ImportRecords
+from holdfast.table.operations import Attempt, ForceRelease, ImportRecords, Release
 from kit.waiting import block_until
 
 HOUR_MS = 3_600_000
@@ -296,17 +299,19 @@ def test_no_commit_is_sent_to_a_connection_that_the_server_has_closed(database):
         database.transact(acquire_after_close)
 
 
+COUNT_BLOCKED = sa.text(
+    "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+)
+
+
 def race(database, first, second, *arguments):
     """Begin the transaction `first`, commit it once `second` waits for it, and return the result of `second`."""
-    blocked = sa.text(
-        "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
-    )
 
     def hold_open(connection):
         first(connection)
-        assert connection.scalar(blocked) == 0  # this also sends the queued statements
+        assert connection.scalar(COUNT_BLOCKED) == 0  # this also sends the queued statements
         waiting = thread.submit(database.transact, second, run_batch, *arguments)
-        block_until(lambda: connection.scalar(blocked))
+        block_until(lambda: connection.scalar(COUNT_BLOCKED))
         return waiting
 
     with ThreadPoolExecutor(1) as thread:
@@ -351,3 +356,95 @@ def test_release_is_left_to_the_general_path_if_its_hold_was_lost(database, end)
     else:
         database.transact(change_session(deadline_ms=1))
     assert not database.transact(fast_path.release, run_batch, "own", token)
+
+
+# -- batches
+
+
+@pytest.fixture
+def without_early_commit(monkeypatch):
+    monkeypatch.setattr(postgres_fast_path, "commit_early", lambda _: None)
+
+
+@pytest.mark.parametrize("url", ["sqlite", POSTGRES], indirect=True)
+@pytest.mark.usefixtures("without_early_commit")
+def test_acquire_in_a_batch_equals_the_general_one_or_declines_without_an_effect(
+    database, monkeypatch
+):
+    """The batch also has a call that is declined, which must not change the outcome of the other."""
+    monkeypatch.setattr(fast_conditions, "ACKNOWLEDGED_IN_BATCH_MAX", ACKNOWLEDGED_MAX)
+    fast_path = database.dialect.create_fast_path()
+    known = CLEAN if fast_path.is_decided_by_server else CLEAN | UNCLEAN
+    declined = replace(REQUEST, session="unknown", keys=("another key",))
+    variants = REQUEST, replace(REQUEST, owner='o"é\\😀', context='n"é\\😀', wait_ms=5)
+
+    def compare(connection, name, history, request):
+        def acquire_in_batch():
+            other, outcome = fast_path.decide_batch(connection, [declined, request])
+            assert other is None
+            return outcome
+
+        with connection.begin_nested() as savepoint:
+            history(connection)
+            if name in known:
+                general = observe(connection, lambda: acquires.acquire(connection, request, True))
+                assert observe(connection, acquire_in_batch) == general, name
+            else:
+                before = read_rows(connection)
+                assert acquire_in_batch() is None, name
+                assert read_rows(connection) == before, name
+            savepoint.rollback()
+
+    for name, history in (CLEAN | UNCLEAN | DOUBTFUL).items():
+        for request in variants:
+            database.transact(compare, name, history, request)
+
+
+@pytest.mark.parametrize("url", ["sqlite", POSTGRES], indirect=True)
+def test_release_in_a_batch_equals_the_general_one_and_declines_a_lost_hold(database, monkeypatch):
+    fast_path = database.dialect.create_fast_path()
+    asked = [replace(REQUEST, request_id=n, keys=(f"{KEY}{n}",)) for n in range(3)]
+    forced, *held = (each.token for each in database.transact(fast_path.decide_batch, asked))
+    database.transact(forcing.force_release, ForceRelease(f"{KEY}0", forced, "why", "who"))
+    monkeypatch.setattr(postgres_fast_path, "commit_early", lambda _: None)
+
+    def try_out(connection):
+        with connection.begin_nested() as savepoint:
+            releases = [Release("own", token) for token in (forced, *held)]
+            outcomes = fast_path.decide_batch(connection, releases)
+            assert [each is not None for each in outcomes] == [False, True, True]
+            rows = read_rows(connection)
+            savepoint.rollback()
+        return rows
+
+    after_batch = database.transact(try_out)
+    for token in held:
+        database.transact(endings.release_hold, "own", token)
+    assert database.transact(read_rows) == after_batch
+
+
+@on_postgres
+@pytest.mark.parametrize("rival", [hold, release, import_result, queue_behind_another_key])
+def test_batch_grants_no_key_on_an_outdated_snapshot(database, rival, monkeypatch):
+    """A trigger stops the batch at its first key, and the rival changes the second key meanwhile."""
+    monkeypatch.setattr(batch_statements, "LIMIT_LOCK_WAIT", sa.select(1))
+    database.transact(release)
+    trigger = """
+        CREATE FUNCTION stop() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NEW; END';
+        CREATE TRIGGER stop BEFORE UPDATE ON holdfast_locks FOR EACH ROW WHEN (NEW.key = 'a') EXECUTE FUNCTION stop()"""
+    database.transact(lambda it: it.exec_driver_sql(trigger))
+    calls = [replace(REQUEST, request_id=1, keys=("a",)), REQUEST]
+
+    def stop_batch(connection):
+        connection.scalar(sa.func.pg_advisory_xact_lock(7))
+        batch = database.dialect.create_fast_path().decide_batch
+        waiting = thread.submit(database.transact, batch, calls)
+        block_until(lambda: connection.scalar(COUNT_BLOCKED))
+        database.transact(rival)
+        return waiting
+
+    with ThreadPoolExecutor(1) as thread:
+        first, second = database.transact(stop_batch).result()
+    assert first is not None
+    assert second is None

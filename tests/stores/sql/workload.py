@@ -12,7 +12,7 @@ from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.rows.outcomes import DELETION_BATCH_SIZE
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
-from holdfast.table.operations import Attempt, ForceRelease, MarkAttempt, MarkWithNote
+from holdfast.table.operations import Attempt, ForceRelease, MarkAttempt, MarkWithNote, Release
 
 HOUR_MS = 3_600_000
 FAR_FUTURE_MS = 2**50
@@ -63,6 +63,13 @@ class Workload:
 
     def lock(self, key):
         self.release(self.acquire(key))
+
+    def batch(self, key):
+        """Run the statements of a batch. It has one call, so that it may cost as much as a lone one."""
+        fast_path, request = self._database.dialect.create_fast_path(), self.request(key)
+        if fast_path.can_batch(request):
+            (granted,) = self.call(fast_path.decide_batch, [request])
+            assert self.call(fast_path.decide_batch, [Release(SESSION, granted.token)]) != [None]
 
     def set_of_keys(self, key):
         self.release(self.acquire(key, f"{key}/second"))
@@ -149,6 +156,7 @@ class Workload:
 
 KINDS = (
     Workload.lock,
+    Workload.batch,
     Workload.set_of_keys,
     Workload.shared,
     Workload.semaphore,

@@ -158,25 +158,13 @@ class SqlStore(Store):
         )
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
-        async def decide(work: Callable[[], PollResult | Refusal]) -> PollResult:
-            try:
-                outcome = await self._work.submit(work)
-            except Paused:
-                self._has_met_pause = True
-                raise
-            except DiskFull as full:
-                if request.attempt is None:
-                    raise
-                raise Refusal(Code.LIMIT_REACHED, full.detail, limit=DISK_LIMIT) from full
-            if isinstance(outcome, Refusal):
-                raise outcome
-            return outcome
-
         def poll(first: bool) -> Awaitable[PollResult]:
-            return decide(partial(self._poll, request, first))
+            if first and self._is_first_try(request):
+                return self._await_poll(request, self._first_tries.submit(request))
+            return self._run_poll(request, partial(self._poll, request, first))
 
         def poll_unless_blocked(number: int) -> Awaitable[PollResult]:
-            return decide(partial(self._poll_unless_blocked, request, number))
+            return self._run_poll(request, partial(self._poll_unless_blocked, request, number))
 
         async def listen() -> bool:
             if self._wakeup_receiver is not None:
@@ -189,12 +177,36 @@ class SqlStore(Store):
         self._sweeper.start_if_due()
         return granted
 
+    def _is_first_try(self, request: StoreAcquireRequest) -> bool:
+        """Return whether the first poll of `request` is left to `FirstTries`."""
+        is_queued = self._wakes.find_event(request) is not None
+        return not (is_queued or self._has_met_pause or request.mode == "shared")
+
+    def _run_poll(
+        self, request: StoreAcquireRequest, work: Callable[[], PollResult | Refusal]
+    ) -> Awaitable[PollResult]:
+        return self._await_poll(request, self._work.submit(work))
+
+    async def _await_poll(
+        self, request: StoreAcquireRequest, running: Awaitable[PollResult | Refusal]
+    ) -> PollResult:
+        try:
+            outcome = await running
+        except Paused:
+            self._has_met_pause = True
+            raise
+        except DiskFull as full:
+            if request.attempt is None:
+                raise
+            raise Refusal(Code.LIMIT_REACHED, full.detail, limit=DISK_LIMIT) from full
+        if isinstance(outcome, Refusal):
+            raise outcome
+        return outcome
+
     def _poll(self, request: StoreAcquireRequest, first: bool) -> PollResult | Refusal:
         if self._has_met_pause and request.attempt is None:  # an attempt may find its key done
             self._transact(acquires.require_no_pause, request.keys, read_only=True)
             self._has_met_pause = False
-        if first and request.mode != "shared" and self._wakes.find_event(request) is None:
-            return self._transact(self._first_tries.acquire, request, keeps_connection=True)
         return self._transact(acquires.acquire, request, first, keeps_connection=True)
 
     def _poll_unless_blocked(
@@ -206,11 +218,8 @@ class SqlStore(Store):
         return state or self._poll(request, first=False)
 
     async def release(self, operation: Release) -> None:
-        if type(operation) is Release:
-            release = self._recovery.require_current_attempt(
-                operation, self._first_tries.release_hold
-            )
-            await self._write_txn(release, operation.session, operation.token)
+        if type(operation) is Release and not self._is_attempt(operation.session, operation.token):
+            await self._first_tries.submit(operation)
             return
         outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
         error = operation.error if isinstance(operation, ReleaseWithError) else None
@@ -354,7 +363,7 @@ class SqlStore(Store):
                 case Acquire() if request := convert_acquire(operation):
                     return self._acquire_directly(request, seconds)
                 case Release(session, token) if not self._is_attempt(session, token):
-                    return self._first_tries.release_blocking(seconds, session, token)
+                    return self._first_tries.release_blocking(seconds, operation)
                 case Release(session, token):
                     release = self._recovery.require_current_attempt(
                         operation, endings.release_hold

@@ -15,7 +15,7 @@ Two rules follow for the code of a transaction:
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from sqlalchemy import event
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
     from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
-    from holdfast.stores.sql.connections.prebuilt import Pipeline
+    from holdfast.stores.sql.connections.prebuilt import BatchPipeline, Pipeline
 
 type Rows = Iterable[Row[Any]]
 type BatchRunner = Callable[[Connection, Sequence[Executable], Mapping[str, Any]], Row[Any] | None]
@@ -87,6 +87,12 @@ def send_commit(connection: Connection) -> DBAPIError | None:
     """
     pipeline = get_pipeline(connection)
     return None if pipeline is None else pipeline.run(connection, commits=True)
+
+
+def may_be_closed(connection: Connection) -> bool:
+    """Return whether PostgreSQL seems to have closed an idle connection, so that the outcome of a commit would be unknown."""
+    pipeline = cast("BatchPipeline | None", get_pipeline(connection))
+    return pipeline is not None and pipeline.may_be_closed()
 
 
 def commit_early(connection: Connection) -> None:

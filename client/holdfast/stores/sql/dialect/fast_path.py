@@ -6,15 +6,28 @@ without changing a hold or a request, and the general transaction decides.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from holdfast.stores.base import REQUESTS_REMEMBERED_MAX, StoreAcquireRequest
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from sqlalchemy import Connection
 
     from holdfast.stores.sql.connections.pipeline import BatchRunner
+    from holdfast.table.operations import Release
     from holdfast.table.outcomes import Granted
+
+type BatchCall = StoreAcquireRequest | Release
+"""A call that may share its transaction with others: a plain acquire, or the release of a lock without an outcome."""
+
+
+class Freed(NamedTuple):
+    """The outcome of a release in a batch."""
+
+    awaited_keys: Sequence[str] = ()
+    """The keys for which this process may have waiters that get no notification."""
 
 
 class UncontendedLocks:
@@ -40,6 +53,19 @@ class UncontendedLocks:
     def release(self, connection: Connection, run: BatchRunner, session: str, token: int) -> bool:
         """Release a hold without an outcome. Return False if the general transaction must decide."""
         return False
+
+    def can_batch(self, call: BatchCall) -> bool:
+        """Return whether `decide_batch` knows this call."""
+        return False
+
+    def decide_batch(
+        self, connection: Connection, calls: Sequence[BatchCall]
+    ) -> list[Granted | Freed | None]:
+        """Decide `calls` as the whole work of one transaction. An outcome is None if the general transaction must decide.
+
+        No key may hold up the batch for long. If the transaction fails without an effect, each call is repeated alone.
+        """
+        return [None] * len(calls)
 
 
 def is_plain_request(request: StoreAcquireRequest) -> bool:

@@ -16,11 +16,13 @@ A missing row proves nothing. So `ADD_KEY_ROW` runs first, as a statement of its
     time 2   the import commits. There is still no row, so the upsert grants a key that is done
 
 `RELEASE` requires the `xmin` that the grant has left. Then nobody has queued for the key since, so there is nobody to notify.
+
+The `build_` functions make these statements from a request's `Fields`, so that `batch_statements.py` has the same rules.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
@@ -28,18 +30,43 @@ from sqlalchemy.dialects import postgresql
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED
 from holdfast.stores.sql.dialect.fast_conditions import (
     KEY,
-    MAY_HAVE_FREE_KEY,
-    OWNER,
+    LEAST_SETTLED,
     REQUEST,
     SESSION,
+    build_key_condition,
 )
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.schema.holder_codec import NEVER_HELD, has_no_flags
-from holdfast.stores.sql.schema.statements import IS_HOLDER_ALIVE, IS_THE_HOLD
+from holdfast.stores.sql.schema.statements import IS_SESSION_ALIVE
 from holdfast.stores.sql.schema.tables import inline, locks, now_ms, requests, sessions, tokens
 
+
+class Fields(NamedTuple):
+    """The SQL expressions for the values of one acquire. Each has the name of its parameter."""
+
+    a_key: sa.ColumnElement[str]
+    a_session: sa.ColumnElement[str]
+    a_request: sa.ColumnElement[int]
+    least_settled: sa.ColumnElement[int]
+    an_owner: sa.ColumnElement[str]
+    a_fingerprint: sa.ColumnElement[str]
+    keys_json: sa.ColumnElement[str]
+    context_json: sa.ColumnElement[str]
+
+
+PARAMETERS: Final = Fields(
+    KEY,
+    SESSION,
+    REQUEST,
+    LEAST_SETTLED,
+    an_owner=sa.bindparam("an_owner", type_=sa.Text),
+    a_fingerprint=sa.bindparam("a_fingerprint", type_=sa.Text),
+    keys_json=sa.bindparam("keys_json", type_=sa.Text),
+    context_json=sa.bindparam("context_json", type_=sa.Text),
+)
+LAST_HOLD: Final = locks.alias("last_hold")
+"""The key's row, as a decision reads it."""
 _ROW_VERSION: Final[Any] = sa.literal_column(f"{locks.name}.xmin")
-_last: Final = locks.alias("last_hold")
 
 
 def _concatenate(*parts: str | sa.ColumnElement[Any]) -> sa.ColumnElement[str]:
@@ -49,102 +76,124 @@ def _concatenate(*parts: str | sa.ColumnElement[Any]) -> sa.ColumnElement[str]:
 # A group of readers holds the row like any holder. A hold that has expired or was forced has another `ended`, and one that has
 # failed, completed or was resolved has flags.
 _IS_CLEANLY_FREE: Final = sa.and_(
-    _last.c.ended.in_([inline(NEVER_HELD), inline("released")]),
-    has_no_flags(_last.c.session),
+    LAST_HOLD.c.ended.in_([inline(NEVER_HELD), inline("released")]),
+    has_no_flags(LAST_HOLD.c.session),
 )
 _IS_STORE_AS_CHECKED: Final = sa.func.rtrim(markers.STAMP) == sa.bindparam("a_stamp", type_=sa.Text)
 
-_decision: Final = (
-    sa.select(
-        sa.literal_column(f"{_last.name}.xmin").label("version"),
-        _last.c.token.label("previous_token"),
-        tokens.next_value().label("token"),
-        OWNER.label("owner"),
-        sessions.c.deadline_ms,
-        now_ms().label("now"),
-    )
-    .join_from(_last, sessions, sessions.c.id == SESSION)
-    .where(
-        _last.c.key == KEY,
-        _IS_CLEANLY_FREE,
-        MAY_HAVE_FREE_KEY,
-        _IS_STORE_AS_CHECKED,
-    )
-    .subquery("decision")
-)
-"""The query that has a row if the snapshot allows the grant."""
 
-_CONTEXT: Final = sa.bindparam("context_json", type_=sa.Text)
-_DETAILS: Final = _concatenate(
-    "[", _decision.c.token, ",", _decision.c.now, ",", _CONTEXT, ",null,null]"
-)
-"""The text of `details.encode_details`."""
+def build_row_insert(keys: sa.Select[str]) -> sa.Insert:
+    """Build the insert of a row for each of `keys` that has none. It locks no existing row, so a key in use costs no sync."""
+    # A row in a table that was emptied or restored would mislead the check for lost data.
+    rows = keys.add_columns(inline(0), inline(NEVER_HELD)).where(_IS_STORE_AS_CHECKED)
+    return (
+        postgresql.insert(locks)
+        .from_select(["key", "token", "ended"], rows)
+        .on_conflict_do_nothing(index_elements=[locks.c.key])
+    )
+
+
+def build_decision(asked: Fields) -> sa.Select[*tuple[Any, ...]]:
+    """Build the query that has a row if the snapshot allows the grant."""
+    return (
+        sa.select(
+            sa.literal_column(f"{LAST_HOLD.name}.xmin").label("version"),
+            LAST_HOLD.c.token.label("previous_token"),
+            tokens.next_value().label("token"),
+            sa.func.coalesce(asked.an_owner, sessions.c.owner).label("owner"),
+            sessions.c.deadline_ms,
+            now_ms().label("now"),
+        )
+        .join_from(LAST_HOLD, sessions, sessions.c.id == asked.a_session)
+        .where(
+            LAST_HOLD.c.key == asked.a_key,
+            _IS_CLEANLY_FREE,
+            build_key_condition(asked.a_key, asked.a_session, asked.a_request, asked.least_settled),
+            _IS_STORE_AS_CHECKED,
+        )
+    )
+
+
+def build_hold_update(decision: sa.Subquery, asked: Fields) -> sa.Update:
+    """Build the update that writes the hold of `decision`. The caller adds the condition that finds the key's row."""
+    # The text of `details.encode_details`.
+    details = _concatenate(
+        "[", decision.c.token, ",", decision.c.now, ",", asked.context_json, ",null,null]"
+    )
+    return (
+        sa.update(locks)
+        .where(decision.c.version == _ROW_VERSION)
+        .values(
+            token=decision.c.token,
+            session=asked.a_session,
+            owner=decision.c.owner,
+            ended=sa.null(),
+            hold_details=details,
+        )
+        .returning(
+            locks.c.token,
+            decision.c.previous_token,
+            (decision.c.deadline_ms - decision.c.now).label("left_ms"),
+            sa.cast(_ROW_VERSION, sa.Text).label("version"),
+        )
+    )
+
+
+def build_request_insert(hold: sa.CTE, asked: Fields) -> sa.CTE:
+    """Build the insert of the outcome of `hold`. A copy or a cancellation that commits after the snapshot makes it fail."""
+    previous = sa.case(
+        (hold.c.previous_token == inline(0), inline("null,null")),
+        else_=_concatenate(hold.c.previous_token, ',"released",false,false,null'),
+    )
+    horizon = sa.func.greatest(hold.c.token - inline(PREVIOUS_HOLDS_RETAINED), inline(0))
+    row: dict[str, Any] = {
+        "session": asked.a_session,
+        "request_id": asked.a_request,
+        "fingerprint": asked.a_fingerprint,
+        "names": asked.keys_json,
+        "state": inline("granted"),
+        "token": hold.c.token,
+        # The text of `outcomes.encode_grant`.
+        "outcome": _concatenate('{"previous":[[', previous, ']],"horizon":', horizon, "}"),
+    }
+    insert = sa.insert(requests).from_select(list(row), sa.select(*row.values()))
+    return insert.cte("stored_request")
+
+
+def build_release_condition(
+    key: sa.ColumnElement[str],
+    version: sa.ColumnElement[str],
+    session: sa.ColumnElement[str],
+    token: sa.ColumnElement[int],
+) -> sa.ColumnElement[bool]:
+    """Build the condition that a row still has a live hold, and the `version` that its grant has left."""
+    return sa.and_(
+        locks.c.key == key,
+        sa.cast(_ROW_VERSION, sa.Text) == version,
+        # After a failover, another transaction can have the same id.
+        locks.c.session == session,
+        locks.c.token == token,
+        locks.c.ended.is_(None),
+        sa.select(1).where(sessions.c.id == session, IS_SESSION_ALIVE).exists(),
+    )
+
+
+ADD_KEY_ROW: Final = build_row_insert(sa.select(KEY))
+"""The insert of the row of `a_key`, if that key is new."""
 
 _hold: Final = (
-    sa.update(locks)
-    .where(locks.c.key == KEY, _decision.c.version == _ROW_VERSION)
-    .values(
-        token=_decision.c.token,
-        session=SESSION,
-        owner=_decision.c.owner,
-        ended=sa.null(),
-        hold_details=_DETAILS,
-    )
-    .returning(
-        locks.c.token,
-        _decision.c.previous_token,
-        (_decision.c.deadline_ms - _decision.c.now).label("left_ms"),
-        sa.cast(_ROW_VERSION, sa.Text).label("version"),
-    )
+    build_hold_update(build_decision(PARAMETERS).subquery("decision"), PARAMETERS)
+    .where(locks.c.key == KEY)
     .cte("new_hold")
 )
-
-_PREVIOUS: Final = sa.case(
-    (_hold.c.previous_token == inline(0), inline("null,null")),
-    else_=_concatenate(_hold.c.previous_token, ',"released",false,false,null'),
-)
-_HORIZON: Final = sa.func.greatest(_hold.c.token - inline(PREVIOUS_HOLDS_RETAINED), inline(0))
-_OUTCOME: Final = _concatenate('{"previous":[[', _PREVIOUS, ']],"horizon":', _HORIZON, "}")
-"""The text of `outcomes.encode_grant`."""
-
-_REQUEST_ROW: Final[dict[str, Any]] = {
-    "session": SESSION,
-    "request_id": REQUEST,
-    "fingerprint": sa.bindparam("a_fingerprint", type_=sa.Text),
-    "names": sa.bindparam("keys_json", type_=sa.Text),
-    "state": inline("granted"),
-    "token": _hold.c.token,
-    "outcome": _OUTCOME,
-}
-# A copy or a cancellation that commits after the snapshot makes this insert fail, which undoes the grant.
-_stored_request: Final = (
-    sa.insert(requests)
-    .from_select(list(_REQUEST_ROW), sa.select(*_REQUEST_ROW.values()))
-    .cte("stored_request")
-)
-
-# A row in a table that was emptied or restored would mislead the check for lost data.
-_NEW_KEY_ROW: Final = sa.select(KEY, inline(0), inline(NEVER_HELD)).where(_IS_STORE_AS_CHECKED)
-ADD_KEY_ROW: Final = (
-    postgresql.insert(locks)
-    .from_select(["key", "token", "ended"], _NEW_KEY_ROW)
-    .on_conflict_do_nothing(index_elements=[locks.c.key])
-)
-"""The insert of the row of a new key. It does not lock an existing row, so a key that is in use costs no sync."""
-
-GRANT: Final = sa.select(_hold).add_cte(_stored_request)
+GRANT: Final = sa.select(_hold).add_cte(build_request_insert(_hold, PARAMETERS))
 """The statement that grants `a_key`. Its row has `token`, `previous_token`, the lease's `left_ms`, and the key row's `version`."""
 
+_VERSION: Final = sa.bindparam("a_version", type_=sa.Text)
+_TOKEN: Final = sa.bindparam("a_token", type_=sa.BigInteger)
 RELEASE: Final = (
     sa.update(locks)
-    .where(
-        locks.c.key == KEY,
-        sa.cast(_ROW_VERSION, sa.Text) == sa.bindparam("a_version", type_=sa.Text),
-        # After a failover, another transaction can have the same id.
-        IS_THE_HOLD,
-        locks.c.ended.is_(None),
-        IS_HOLDER_ALIVE,
-    )
+    .where(build_release_condition(KEY, _VERSION, SESSION, _TOKEN))
     .values(ended=inline("released"))
 )
 """The statement that releases a hold of `GRANT`, if its row still has `a_version`. RETURNING would slow a lock cycle by 3 %."""

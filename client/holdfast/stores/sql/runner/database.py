@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from holdfast.runtime.threads import DaemonThreadPool
     from holdfast.stores.pauses import MissingHold
     from holdfast.stores.store_address import StoreAddress
+    from holdfast.table.outcomes import Granted
 
 
 CHECK_WAIT_SECONDS: Final = 1.0
@@ -227,6 +228,10 @@ class Database:
         raise base.overloaded_refusal(
             f"the transaction conflicted with others {TRANSACTION_TRIES_MAX} times; retry"
         )
+
+    def note_grant(self, granted: Granted) -> None:
+        """Keep the evidence of a committed grant that was not the result of `transact`, as in a batch."""
+        self._losses.note_outcome(granted)
 
     def report_missing_hold(self, missing: MissingHold) -> None:
         """Check for lost data with the evidence that the database lacks a hold, which starts a pause."""

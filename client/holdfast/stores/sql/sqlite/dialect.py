@@ -132,7 +132,7 @@ class SqliteDialect(Dialect):
         return has_same_files(connection.info)
 
     def create_fast_path(self) -> SqliteLocks:
-        return SqliteLocks()
+        return SqliteLocks(self.release_plain_hold)
 
     def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
         return add_conflict_clause(sqlite.insert(table), rows, changed)

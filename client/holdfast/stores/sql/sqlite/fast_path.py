@@ -25,19 +25,24 @@ from holdfast.stores.sql.dialect.fast_conditions import (
     OWNER,
     SESSION,
     bind_request,
+    choose_least_settled_in_batch,
 )
-from holdfast.stores.sql.dialect.fast_path import UncontendedLocks, is_plain_request
+from holdfast.stores.sql.dialect.fast_path import Freed, UncontendedLocks, is_plain_request
 from holdfast.stores.sql.rows import outcomes
 from holdfast.stores.sql.rows.details import HoldDetails, encode_details
 from holdfast.stores.sql.schema.holder_codec import decode_last_hold
 from holdfast.stores.sql.schema.statements import add_conflict_clause, bind_all_columns
 from holdfast.stores.sql.schema.tables import locks, now_ms, sessions, store
 from holdfast.stores.sql.sqlite.tokens import NEXT_TOKEN
+from holdfast.table.operations import Release
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
     from sqlalchemy import Connection
 
     from holdfast.stores.base import StoreAcquireRequest
+    from holdfast.stores.sql.dialect.fast_path import BatchCall
     from holdfast.table.outcomes import Granted
 
 # A group of readers holds the row like any holder.
@@ -67,13 +72,37 @@ _WRITE_HOLD: Final = add_conflict_clause(
 class SqliteLocks(UncontendedLocks):
     """Grants the uncontended locks of one client on SQLite. The general release is a single statement already."""
 
+    def __init__(self, release_plain_hold: Callable[[Connection, str, int], list[str]]) -> None:
+        self._release_plain_hold = release_plain_hold
+
     def can_acquire(self, request: StoreAcquireRequest) -> bool:
         return is_plain_request(request)
 
     def acquire(
         self, connection: Connection, run: BatchRunner, request: StoreAcquireRequest
     ) -> Granted | None:
-        found = first_row(send(connection, _DECIDE, bind_request(connection, request)))
+        return self._grant(connection, request, bind_request(connection, request))
+
+    def can_batch(self, call: BatchCall) -> bool:
+        return isinstance(call, Release) or is_plain_request(call)
+
+    def decide_batch(
+        self, connection: Connection, calls: Sequence[BatchCall]
+    ) -> list[Granted | Freed | None]:
+        return [self._decide_in_batch(connection, each) for each in calls]
+
+    def _decide_in_batch(self, connection: Connection, call: BatchCall) -> Granted | Freed | None:
+        if isinstance(call, Release):
+            keys = self._release_plain_hold(connection, call.session, call.token)
+            return Freed(keys) if keys else None
+        values = bind_request(connection, call)
+        values["least_settled"] = choose_least_settled_in_batch(call)
+        return self._grant(connection, call, values)
+
+    def _grant(
+        self, connection: Connection, request: StoreAcquireRequest, values: dict[str, object]
+    ) -> Granted | None:
+        found = first_row(send(connection, _DECIDE, values))
         if found is None:
             return None
         token = found.token
