@@ -1,6 +1,7 @@
 """What a run and its worker processes tell each other, as lines of JSON.
 
-The run sends a `Job` to begin, or the name of a stage that it has reached. A worker sends each new state of a `Call`.
+The run sends the name of a stage that it has reached, and the jobs that begin with it. Those begin together, so that their calls
+form batches. A worker sends each new state of a `Call`.
 """
 
 from __future__ import annotations

@@ -25,6 +25,7 @@ DEFAULT_TTL_SECONDS: Final = 10.0
 LONG_TTLS_SECONDS: Final = (25.0, 45.0)
 """The long leases. A third of the longer one exceeds the shortest pause, so its holder must renew more often than that."""
 HOLDER_WAIT_SECONDS: Final = 60.0
+BATCH_HOLDERS: Final = 3
 NEWCOMER_WAITS_SECONDS: Final = (0.0, 2.0)
 
 BLOCKING: Final = "blocking"
@@ -146,6 +147,10 @@ def _draw_holders(plan: Plan, rng: Rng) -> Iterator[Job]:
             begins: Stage = rng.choice(("start", "lagging"))
             yield Job(VICTIM, kind, (f"{kind}/victim",), begins, "released", HOLDER_WAIT_SECONDS)
     yield from _draw_holders_of("lock", ["set/a", "set/b"], "released", plan, rng)
+    for worker in (BLOCKING, ASYNC):  # they ask at once, so a grant that is lost is one of a batch
+        for number in range(BATCH_HOLDERS):
+            keys = (f"batch/{worker}/{number}",)
+            yield Job(worker, "lock", keys, "lagging", "released", HOLDER_WAIT_SECONDS)
 
 
 def _draw_holders_of(

@@ -309,9 +309,10 @@ class FailoverRun:
         self._load_per_core = max(self._load_per_core, load_per_core)
         for worker in self._workers.values():
             worker.send(stage=stage)
-        for job in self._jobs:
-            if job.begins == stage:
-                self._workers[job.worker].send(job=asdict(job))
+        for name, worker in self._workers.items():
+            jobs = [each for each in self._jobs if (each.worker, each.begins) == (name, stage)]
+            if jobs:
+                worker.send(jobs=list(map(asdict, jobs)))
 
     async def _require(self, failure: str, condition: Callable[[], bool]) -> None:
         if not await poll(condition, SETUP_TIMEOUT_SECONDS, POLL_SECONDS):

@@ -204,9 +204,9 @@ async def _serve(options: argparse.Namespace) -> None:
             order = json.loads(line)
             if "stage" in order:
                 reached.add(order["stage"])
-            else:
-                job = Job(**order["job"])
-                rng = Rng(options.seed, line)
+            for fields in order.get("jobs", ()):
+                job = Job(**fields)
+                rng = Rng(options.seed, json.dumps(fields))
                 caller = Caller(client, job, lambda: time.monotonic() - options.origin)
                 tasks.create_task(_do_job(caller, job, reached, rng))
         os._exit(0)  # the threads of the jobs would keep the process alive
