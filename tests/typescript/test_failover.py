@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import subprocess
 from contextlib import asynccontextmanager
+from signal import Signals
 from typing import TYPE_CHECKING
+
+import pytest
 
 import holdfast
 
@@ -21,7 +24,7 @@ STEPS_BEYOND_TTL = 11
 
 @asynccontextmanager
 async def worker(
-    program: Path, endpoints: str, steps: int
+    program: Path, endpoints: str, steps: int = 0
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     process = await asyncio.create_subprocess_exec(
         "node", program, endpoints, KEY, str(steps), stdout=subprocess.PIPE, stderr=subprocess.PIPE
@@ -78,3 +81,22 @@ async def test_holder_and_waiter_survive_a_leader_kill(
         async with worker(program, endpoints, steps=1) as duplicate:
             output, _ = await duplicate.communicate()
         assert output.decode() == f"finished under token {second}\n"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("fault", [Signals.SIGKILL, Signals.SIGTERM, Signals.SIGSTOP], ids=repr)
+async def test_busy_client_strands_no_lock_when_the_node_of_its_stream_fails(
+    project: Path, new_cluster: ClusterFactory, fault: Signals
+) -> None:
+    async with new_cluster() as cluster:
+        async with holdfast.connect(cluster.endpoints) as hf:
+            leader = (await hf.status()).leader
+        assert leader is not None
+        async with worker(project / "busy.mjs", cluster.endpoints) as busy:
+            assert busy.stdout is not None
+            assert await busy.stdout.readline(), await busy.communicate()
+            cluster.signal(leader, fault)
+            output, errors = await busy.communicate()
+        if fault is Signals.SIGSTOP:
+            cluster.signal(leader, Signals.SIGCONT)
+    assert output.endswith(b"all keys are free\n"), errors

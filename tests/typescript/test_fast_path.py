@@ -1,4 +1,4 @@
-"""Tests that a node's HTTP fast path serves the requests of the TypeScript client."""
+"""Tests that a node's HTTP fast path serves the requests of a TypeScript client that is too quiet for a stream."""
 
 import asyncio
 from collections import Counter
@@ -15,7 +15,7 @@ PROGRAM = """
     const pay = hf.payment("pay/{id}", send, { find: () => null, book: () => {}, resendForMs: 0 });
     const mail = hf.once("mail/{id}", ({ id }) => id);
     (async () => {
-      for (let id = 0; id < 10; id++) {
+      for (let id = 0; id < 5; id++) {
         await pay({ id });
         await mail({ id });
       }
@@ -43,4 +43,4 @@ async def test_fast_path_serves_all_requests_of_payment_and_once(project, run_pr
     finally:
         await server.close()
     assert served == Counter(map(type, node.submitted))
-    assert served >= Counter({Acquire: 20, MarkAttempt: 10, Complete: 20})
+    assert served >= Counter({Acquire: 10, MarkAttempt: 5, Complete: 10})

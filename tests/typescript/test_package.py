@@ -19,6 +19,10 @@ from holdfast.cli.connection import ENDPOINTS_DEFAULT
 
 SOURCE = Path(__file__).parents[2] / "client" / "typescript"
 TOKEN = "holdfast_the-worker-of-a-test"  # noqa: S105 - of a test
+STREAMED = (
+    *("route", "confirming", "admission", "fairness", "ownership", "generated"),  # scripted nodes
+    *("leases", "callers", "cluster", "payment", "foreign"),  # a cluster
+)
 SECURED = f"""
 http_tls: {{certificate: node.pem, key: node.pem, ca: ca.pem}}
 access:
@@ -32,10 +36,10 @@ access:
 """
 
 
-def test_manifest_has_the_product_version_and_no_dependency_or_registry():
+def test_manifest_has_the_product_version_one_dependency_and_no_registry():
     manifest = json.loads((SOURCE / "package.json").read_text())
     assert manifest["version"] == holdfast.__version__
-    assert "dependencies" not in manifest
+    assert list(manifest["dependencies"]) == ["@msgpack/msgpack"]
     for folder in (SOURCE, Path(__file__).parent / "programs"):
         assert '"resolved"' not in (folder / "package-lock.json").read_text()
 
@@ -44,6 +48,17 @@ def test_manifest_has_the_product_version_and_no_dependency_or_registry():
 def test_npm_script_passes(package, run_program, endpoint, script):
     output = run_program(package, "npm", "run", script, HOLDFAST_ENDPOINTS=endpoint)
     assert re.search(r"pass [1-9]|Prettier code style", output)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["transport", "losses", *(pytest.param(each, marks=pytest.mark.release) for each in STREAMED)],
+)
+def test_node_tests_pass_over_the_stream(package, run_program, endpoint, name):
+    """Their clients are mostly too quiet to open a stream by themselves."""
+    command = ("node", "--test", f"test/{name}.test.mjs")
+    output = run_program(package, *command, HOLDFAST_ENDPOINTS=endpoint, TEST_STREAM="1")
+    assert re.search(r"pass [1-9]", output)
 
 
 def test_archive_has_only_the_build_and_its_notices(project):
@@ -113,6 +128,21 @@ def test_held_lock_does_not_keep_a_finished_process_alive(project, run_program, 
     assert run_program(project, "node", "-e", program, HOLDFAST_ENDPOINTS=endpoint) == "true\n"
 
 
+def test_open_stream_does_not_keep_a_finished_process_alive(project, run_program, endpoint):
+    program = """
+        import { subscribe } from "node:diagnostics_channel";
+        import { connect } from "holdfast-locks";
+        let state;
+        for (const each of ["open", "close"]) subscribe(`undici:websocket:${each}`, () => (state = each));
+        const hf = connect();
+        while (state !== "open") await hf.withLock("streamed", () => {});
+        for (let count = 0; count < 3; count++) await hf.withLock("streamed", () => {});
+        process.on("exit", () => console.log(state));
+    """
+    command = ("node", "--input-type=module", "-e", program)
+    assert run_program(project, *command, HOLDFAST_ENDPOINTS=endpoint) == "open\n"
+
+
 def test_dropped_lock_stays_held_and_warns(project, run_program, endpoint):
     program = """
         const hf = require("holdfast-locks").connect();
@@ -154,6 +184,9 @@ async def test_secured_cluster_accepts_token_and_certificate_only(
         "certificate file": True,
         "earlier certificate": "unauthenticated",
         "renewed certificate": True,
+        "stream with a token": [True, "forbidden"],
+        "stream with a certificate": [True, "forbidden"],
+        "stream after a change of certificate": "unauthenticated",
         "half-written authority": True,
         "warnings": 1,
         "blocked event loop": True,

@@ -16,6 +16,6 @@ export async function post(path, body) {
   const sent = request(url, { method: body ? "POST" : "GET", headers });
   const [response] = await once(sent.end(JSON.stringify(body)), "response");
   const data = await json(response);
-  assert.equal(response.statusCode, 200, JSON.stringify(data));
+  assert.ok(response.statusCode < 300, JSON.stringify(data));
   return data;
 }

@@ -14,6 +14,7 @@ const FORBIDDEN = { type: "urn:holdfast:problem:forbidden", status: 403, code: "
 /** Run `program`, which has the client `hf`, against a node that answers as `script` says, and otherwise with success. */
 async function runProgram(t, script, program) {
   const server = createServer(async (request, response) => {
+    if (request.method === "GET") return void response.writeHead(404).end();
     const body = await json(request);
     const success = { remaining_ms: 600_000, token: body.request_id };
     const answer = (await script[request.url.slice("/v1/".length)]?.(body)) ?? success;

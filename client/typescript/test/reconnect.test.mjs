@@ -108,7 +108,7 @@ test("concurrent calls wait for one handshake, and then get a connection each", 
   await sleep(300);
   assert.deepEqual(handshakes.begun().slice(1), [1, 0]);
   await calls;
-  assert.deepEqual(handshakes.begun().slice(1), [20, 0]);
+  assert.deepEqual(handshakes.begun().slice(1), [21, 0]); // the last is the stream of a busy client
 });
 
 test("calls that wait for a handshake share its failure", async (t) => {

@@ -2,14 +2,20 @@
 //
 // Time stands still while a request or a response is in transit, and otherwise jumps to the next timer. So a test has the
 // same timeline on a machine of any speed.
+//
+// With the variable TEST_STREAM, every client has a stream from its first session on, and not only once it is busy.
 
 import { AsyncResource } from "node:async_hooks";
 import http from "node:http";
 import { afterEach } from "node:test";
 import timerPromises from "node:timers/promises";
+import { Request } from "../dist/connection/request.js";
+import { Route } from "../dist/connection/route.js";
+import { Stream } from "../dist/connection/stream/stream.js";
 
 /** Identifies a request of the event loop. The standby thread, which has real timers, does not send it. */
 export const REQUEST_HEADER = "x-test-request";
+export const IS_STREAM_FORCED = Boolean(process.env.TEST_STREAM);
 const TEST_MS_MAX = 3_600_000;
 
 // Ahead of the real clock, which would otherwise count as a suspension.
@@ -49,14 +55,60 @@ timerPromises.setTimeout = (ms, value, { signal } = {}) =>
     setTimeout(() => (signal?.aborted ? reject(signal.reason) : resolve(value)), ms),
   );
 
+/** Put the request `id` in transit, and return the function that ends it. */
+function beginRequest(id) {
+  openRequests.add(id);
+  awaited.add(id);
+  return () => (openRequests.delete(id), setInTransit(id, false));
+}
+
 const { request: sendRequest } = http;
 http.request = (...args) => {
   const id = String(++requestCount);
-  const sent = sendRequest(...args).setHeader(REQUEST_HEADER, id);
-  openRequests.add(id);
-  awaited.add(id);
-  return sent.once("close", () => (openRequests.delete(id), setInTransit(id, false)));
+  return sendRequest(...args)
+    .setHeader(REQUEST_HEADER, id)
+    .once("close", beginRequest(id));
 };
+
+/** For each stream, the id of its handshake, the number of its calls, and a promise that it has opened or failed. */
+const streams = new WeakMap();
+const { open: openStream, trySend } = Stream.prototype;
+Stream.prototype.open = function (origin, createRequest) {
+  const { promise: settled, resolve } = Promise.withResolvers();
+  const awaitGreeting = async (socket) => {
+    while (!this.isOpen && !socket.destroyed) await timerPromises.setImmediate();
+  };
+  let greeted;
+  openStream.call(this, origin, () =>
+    createRequest()
+      .once("upgrade", (_, socket) => (greeted = stopTimeFor(awaitGreeting(socket))))
+      .once("close", () => resolve(greeted)),
+  );
+  streams.set(this, { id: requestCount, calls: 0, settled });
+};
+// A call on a stream has the id "handshake/number".
+Stream.prototype.trySend = function (path, body, end) {
+  const exchange = trySend.call(this, path, body, (ending) => (endRequest(), end(ending)));
+  if (!exchange) return undefined;
+  const [stream, { cancel }] = [streams.get(this), exchange];
+  const endRequest = beginRequest(`${stream.id}/${++stream.calls}`);
+  exchange.cancel = () => (endRequest(), cancel());
+  return exchange;
+};
+
+if (IS_STREAM_FORCED) {
+  const { run } = Request.prototype;
+  Route.prototype.isBusyAt = function (node) {
+    return node === this.preferred;
+  };
+  Request.prototype.run = function () {
+    if (this.path !== "sessions") return run.call(this);
+    return run.call(this).then(async (response) => {
+      await streams.get(this.shared.nodes.openStream(response.node)).settled;
+      return response;
+    });
+  };
+}
 
 // The clients that a test has left open stop here.
 afterEach(() => {

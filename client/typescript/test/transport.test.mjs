@@ -13,7 +13,7 @@ import {
 } from "../dist/index.mjs";
 import { range, watchWarnings } from "./kit.mjs";
 import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
-import { block, sleep, stopTimeFor } from "./time.mjs";
+import { block, IS_STREAM_FORCED, sleep, stopTimeFor } from "./time.mjs";
 
 for (const [name, answer] of Object.entries({
   "a silent node": SILENT,
@@ -109,7 +109,7 @@ test("a retry takes a new connection, because the idle ones may have fallen sile
   const node = await startNode(t, { "locks/acquire": acquire });
   const hf = connect(node.url, { ttlMs: 60_000 });
   await Promise.all(Array.from({ length: 8 }, (_, key) => hf.tryLock(String(key))));
-  assert.ok(sockets.size > 4);
+  assert.ok(IS_STREAM_FORCED ? sockets.size === 1 : sockets.size > 4);
   assert.ok(await hf.tryLock("k"));
 });
 

@@ -11,8 +11,8 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { isHoldGone } from "../wire.js";
 import { now } from "./clock.js";
+import { PROMPT_RESPONSE_MS } from "./exchange.js";
 import type { Lease } from "./lease.js";
-import { PROMPT_RESPONSE_MS } from "./nodes.js";
 import { RANK } from "./places.js";
 import { RESEND_PAUSE_MS, type Response } from "./request.js";
 import type { PostOptions, Transport } from "./transport.js";

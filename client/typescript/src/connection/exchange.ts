@@ -1,4 +1,5 @@
-// An *exchange* is one try of a request (call.ts) at one node, with its response.
+// An *exchange* is one try of a request (call.ts) at one node, with its response. A *plain* one is an HTTP request, which has
+// a connection to itself. Others share a stream (stream/stream.ts).
 
 import type { ClientRequest, IncomingMessage } from "node:http";
 import type { Socket } from "node:net";
@@ -8,13 +9,31 @@ import { now } from "./clock.js";
 import type { Entrant, HandshakeLimit } from "./handshakes.js";
 import { LEADER_HEADER } from "./route.js";
 
+/** The time within which a healthy node responds. By default, a request then also goes to the next node, as a hedge. */
+export const PROMPT_RESPONSE_MS = 1_000;
+/** The time after which an unused connection is closed. */
+export const IDLE_SOCKET_MS = 5_000;
 /** Above a page of closed keys with their kept arguments. */
 const RESPONSE_BYTES_MAX = 64 * 2 ** 20;
 
 /** How an exchange has ended: with a success, a refusal, or no valid response. */
 export type Ending = { data?: unknown; problem?: Problem; error?: Error };
 
-/** What an exchange sends, and who learns how it ends. */
+export interface Exchange {
+  readonly node: number;
+  /** Whether requests began at this node when the exchange was made. */
+  readonly wasPreferred: boolean;
+  /** The time at which the exchange was made, and so before any wait for a connection. */
+  readonly sentAt: number;
+  /** Whether a connection was made, so that the node may have got the request. */
+  readonly isSent: boolean;
+  /** The leader's URL, if the node has named it. */
+  leaderHint: string | undefined;
+  /** Give the exchange up. */
+  cancel(): void;
+}
+
+/** What a plain exchange sends, and who learns how it ends. */
 interface Errand {
   /** Returns the request, whose body has not been written yet. */
   createRequest: () => ClientRequest;
@@ -25,19 +44,15 @@ interface Errand {
   end: (ending: Ending) => void;
 }
 
-export class Exchange implements Entrant {
-  /** The time at which the exchange was made, and so before any wait for a connection. */
+export class PlainExchange implements Exchange, Entrant {
   readonly sentAt = now();
-  /** Whether a connection was made, so that the node may have got the request. */
   isSent = false;
-  /** The leader's URL, if the response names it. */
   leaderHint: string | undefined;
   #request: ClientRequest | undefined;
   #hasStarted = false;
 
   constructor(
     readonly node: number,
-    /** Whether requests began at this node when the exchange was made. */
     readonly wasPreferred: boolean,
     private readonly errand: Errand,
     private readonly handshakes: HandshakeLimit | undefined,
@@ -114,11 +129,16 @@ function parseResponse(status: number, chunks: Buffer[]): Ending {
   try {
     const data = JSON.parse(body.toString());
     if (status >= 200 && status < 300 && typeof data === "object" && data) return { data };
-    if (data?.type?.startsWith("urn:holdfast:problem:")) return { problem: data };
+    if (isProblem(data)) return { problem: data };
     return { error: new Error(describeForeignResponse(status)) };
   } catch (cause) {
     return { error: new Error(describeForeignResponse(status), { cause }) };
   }
+}
+
+export function isProblem(data: unknown): data is Problem {
+  const type = (data as { type?: unknown } | null | undefined)?.type;
+  return typeof type === "string" && type.startsWith("urn:holdfast:problem:");
 }
 
 function describeForeignResponse(status: number): string {

@@ -30,8 +30,8 @@ import * as wire from "../wire.js";
 import { Cleanup } from "./cleanup.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
+import { PROMPT_RESPONSE_MS } from "./exchange.js";
 import type { Lease } from "./lease.js";
-import { PROMPT_RESPONSE_MS } from "./nodes.js";
 import { RANK } from "./places.js";
 import type { Transport } from "./transport.js";
 

@@ -1,4 +1,7 @@
 // The nodes of a cluster as one client sees them: their connections, and what its requests have learned about them.
+//
+// A busy client opens a stream (stream/stream.ts) to its node, which is a fast path for the first try of a request. Everything
+// else is plain HTTP. So no renewal queues behind other requests, and no retry or hedge shares the fate of the try before it.
 
 import * as http from "node:http";
 import * as https from "node:https";
@@ -7,22 +10,26 @@ import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { urlToHttpOptions } from "node:url";
 import { isDeepStrictEqual } from "node:util";
 import { now } from "./clock.js";
+import { runDetached } from "./context.js";
 import { keepLastValue, type TlsOptions } from "./credentials.js";
-import { type Ending, Exchange } from "./exchange.js";
+import {
+  type Ending,
+  type Exchange,
+  IDLE_SOCKET_MS,
+  PlainExchange,
+  PROMPT_RESPONSE_MS,
+} from "./exchange.js";
 import { HandshakeLimit } from "./handshakes.js";
 import { type ClusterStatus, Route, toBaseUrl } from "./route.js";
 import type { Target } from "./standby.js";
+import { Stream } from "./stream/stream.js";
 
-/** The time within which a healthy node responds. By default, a request then also goes to the next node, as a hedge. */
-export const PROMPT_RESPONSE_MS = 1_000;
 /**
  * The time between hedges doubles up to this limit.
  *
  * It repeats a waiting acquire before its 30 s at the cluster are over, which keeps its place in the queue.
  */
 export const HEDGE_AFTER_MS_MAX = 10_000;
-/** The time after which an unused connection is closed. */
-const IDLE_SOCKET_MS = 5_000;
 const TLS_READ_INTERVAL_MS = 1_000;
 const WHOLE_PEM = /-----END [^-]+-----(?![^]*-----BEGIN )/;
 /** All hedges and retries share a budget of one in this time, so that a slow cluster gets less traffic. */
@@ -59,6 +66,8 @@ export class Nodes {
   readonly #respondedAt: number[];
   /** The connections of each node. */
   #agents: http.Agent[] = [];
+  /** The latest stream of each node, which may have closed. */
+  readonly #streams = new Map<number, Stream>();
   #tls: TlsOptions | undefined;
   #tlsReadAt = -Infinity;
   /** The time up to which the budget of repeats is spent. */
@@ -114,10 +123,14 @@ export class Nodes {
     this.#respondedAt[node] = now();
   }
 
-  recordDefiniteResponse({ node, sentAt, wasPreferred, leaderHint }: Exchange): void {
+  recordDefiniteResponse(exchange: Exchange): void {
+    const { node, sentAt, wasPreferred, leaderHint } = exchange;
+    // A node that becomes the leader does not say so on its streams.
+    if (exchange instanceof PlainExchange && !leaderHint) this.#streams.get(node)?.forgetLeader();
     // A response from the node that the client has left meanwhile must not bring it back.
     if (!wasPreferred) this.route.prefer(node);
     if (node === this.route.preferred) this.route.considerMove(leaderHint);
+    if (this.route.isBusyAt(node)) this.openStream(node);
     this.#respondedAt[node] = now();
     const isPrompt = now() < sentAt + PROMPT_RESPONSE_MS;
     if (isPrompt) this.#promptTrySentAt = Math.max(this.#promptTrySentAt, sentAt);
@@ -137,6 +150,7 @@ export class Nodes {
   disconnect(): void {
     this.route.cancelCheck();
     this.#agents.forEach(closeIdleSockets);
+    for (const stream of this.#streams.values()) stream.retire();
   }
 
   /** Return a POST of `path` for each node, as data that another thread can send. */
@@ -163,10 +177,8 @@ export class Nodes {
     return this.count < CLUSTER_SIZE_MIN;
   }
 
-  /** Read the TLS configuration if that is due or `node` needs a new connection, and leave the connections of an outdated one. */
-  #refreshAgents(node = 0): void {
-    const agent = this.#agents[node];
-    const willConnect = agent instanceof https.Agent && !Object.keys(agent.freeSockets).length;
+  /** Read the TLS configuration if that is due or a new connection needs it, and leave the connections of an outdated one. */
+  #refreshAgents({ willConnect = false } = {}): void {
     if (!willConnect && now() < this.#tlsReadAt + TLS_READ_INTERVAL_MS) return;
     this.#tlsReadAt = this.#endpoints.some(isTls) ? now() : Infinity;
     const tls = this.#readTls();
@@ -181,16 +193,59 @@ export class Nodes {
     );
   }
 
-  #buildOptions(node: number, path: string, method: string): http.RequestOptions {
+  #buildOptions(
+    node: number,
+    path: string,
+    method: string,
+    token = this.#token(),
+  ): http.RequestOptions {
     const { host, port, auth, apiPath } = this.#addresses[node] as Address;
     const headers: http.OutgoingHttpHeaders = { "content-type": "application/json" };
-    const token = this.#token();
     if (token !== undefined) headers.authorization = `Bearer ${token}`;
     const options = { host, port, method, headers, path: apiPath + path };
     return auth ? { ...options, auth } : options;
   }
 
-  /** Begin an exchange. `end` is called later, and perhaps more than once. */
+  /** Begin the first exchange of a request, at the preferred node, and on its stream if possible. `end` is as for `send`. */
+  sendFirst(
+    path: string,
+    body: object | undefined,
+    isBackground: boolean,
+    end: (ending: Ending) => void,
+  ): Exchange {
+    const node = this.route.preferred;
+    const streamed = body && this.#findStream(node)?.trySend(path, body, end);
+    return streamed ?? this.send(node, path, body, isBackground, end);
+  }
+
+  /** Return the open stream of `node`. One whose credentials have been renewed is retired instead. */
+  #findStream(node: number): Stream | undefined {
+    const stream = this.#streams.get(node);
+    if (!stream?.isOpen) return undefined;
+    this.#refreshAgents();
+    const { token, tls } = stream.credentials;
+    if (token === this.#token() && tls === this.#tls) return stream;
+    stream.retire();
+    return undefined;
+  }
+
+  /** Return the stream of `node`, and begin to open one if that is due. It takes no connection away from plain requests. */
+  openStream(node: number): Stream {
+    const latest = this.#streams.get(node);
+    if (latest && !latest.isDueForReplacement()) return latest;
+    const stream = new Stream(node, { token: this.#token(), tls: this.#tls });
+    this.#streams.set(node, stream);
+    const createRequest = () => {
+      const options = this.#buildOptions(node, "stream", "GET", stream.credentials.token);
+      if (!(this.#addresses[node] as Address).isTls)
+        return http.request({ ...options, agent: new http.Agent() });
+      return https.request({ ...options, agent: new https.Agent(this.#tls as https.AgentOptions) });
+    };
+    runDetached(() => stream.open(this.describe(node), createRequest));
+    return stream;
+  }
+
+  /** Begin a plain exchange. `end` is called later, and perhaps more than once. */
   send(
     node: number,
     path: string,
@@ -201,13 +256,15 @@ export class Nodes {
     const createRequest = () => this.#createRequest(node, path, body ? "POST" : "GET");
     const errand = { createRequest, body: JSON.stringify(body), isBackground, end };
     const isPreferred = node === this.route.preferred;
-    const exchange = new Exchange(node, isPreferred, errand, this.#handshakes[node]);
+    const exchange = new PlainExchange(node, isPreferred, errand, this.#handshakes[node]);
     exchange.start();
     return exchange;
   }
 
   #createRequest(node: number, path: string, method: string): http.ClientRequest {
-    this.#refreshAgents(node);
+    const agent = this.#agents[node];
+    const willConnect = agent instanceof https.Agent && !Object.keys(agent.freeSockets).length;
+    this.#refreshAgents({ willConnect });
     const options = this.#buildOptions(node, path, method);
     options.agent = this.#agents[node];
     return ((this.#addresses[node] as Address).isTls ? https : http).request(options);

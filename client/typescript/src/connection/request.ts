@@ -16,14 +16,8 @@ import type { Problem } from "../wire.js";
 import type { Admission } from "./admission.js";
 import { now } from "./clock.js";
 import { CrowdedKeyBackoff, isKeyCrowded } from "./crowded.js";
-import type { Ending, Exchange } from "./exchange.js";
-import {
-  CLUSTER_SIZE_MIN,
-  type Nodes,
-  REPEAT_INTERVAL_MS,
-  PROMPT_RESPONSE_MS,
-  HEDGE_AFTER_MS_MAX,
-} from "./nodes.js";
+import { type Ending, type Exchange, PROMPT_RESPONSE_MS } from "./exchange.js";
+import { CLUSTER_SIZE_MIN, type Nodes, REPEAT_INTERVAL_MS, HEDGE_AFTER_MS_MAX } from "./nodes.js";
 import type { Place } from "./places.js";
 import { onAbort, type Signals, throwIfAborted } from "./signals.js";
 
@@ -300,10 +294,13 @@ export class Request<T> {
   #sendTo(node: number): void {
     const { nodes } = this.shared;
     if (this.#troubledSince !== undefined) nodes.distrustConnections(node, this.#troubledSince);
-    const exchange = nodes.send(node, this.path, this.buildBody(), this.#isBackground, (ending) => {
+    const end = (ending: Ending) => {
       this.#unreadEndings.push([exchange, ending]);
       this.#wake?.();
-    });
+    };
+    const exchange: Exchange = this.#latest
+      ? nodes.send(node, this.path, this.buildBody(), this.#isBackground, end)
+      : nodes.sendFirst(this.path, this.buildBody(), this.#isBackground, end);
     this.#open.add(exchange);
     this.#waitFor(exchange);
   }

@@ -92,6 +92,11 @@ export class Route {
     this.#activity.recordRequest();
   }
 
+  /** Return whether the client is busy, and sends its requests to `node` without a move in sight. */
+  isBusyAt(node: number): boolean {
+    return node === this.#preferred && !this.#check && this.#activity.isBusy();
+  }
+
   /** Note that a node has failed or is slow, so that no move leads back to it for a while. */
   recordFailure(node: number): void {
     this.#pausedUntil[node] = now() + PAUSE_MS;
