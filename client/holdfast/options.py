@@ -223,9 +223,10 @@ class AttemptOptions(LockOptions):
         return body
 
 
-@hashable_dataclass
 class SkippableOptions(LockOptions):
     """The options of a call that is skipped if its lock is busy. Tracing does not record such a refusal as an error."""
+
+    __slots__ = ()
 
 
 @hashable_dataclass

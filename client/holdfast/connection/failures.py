@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from holdfast import wire
 from holdfast.connection.error_responses import http_status_of_error
@@ -18,8 +19,7 @@ CROWDED_KEY_DETAIL: Final = "very many ended holds of the key are still being re
 """The text of the lock table's `overloaded` for a crowded key. Nothing else tells that refusal from the overload of a node."""
 
 
-@dataclass(frozen=True, slots=True)
-class RetryableFailure:
+class RetryableFailure(Struct, frozen=True):
     """A failure after which a request may be retried, such as a connection error, a timeout or a `no_leader` response."""
 
     endpoint: str
@@ -37,8 +37,7 @@ class RetryableFailure:
     unsent: NotSent | None = None
 
 
-@dataclass(slots=True)
-class RetryState:
+class RetryState(Struct):
     """The state of one request across its retries."""
 
     is_budgeted: bool = False

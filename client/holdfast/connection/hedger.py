@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import math
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
 
 from holdfast.connection.hedging import (
     HEDGE_DELAY_SECONDS,
@@ -39,8 +40,7 @@ PROBE_INTERVAL_SECONDS: Final = 0.6
 """The pause between probes. The pause plus the hedge delay is shorter than two consecutive leader elections."""
 
 
-@dataclass(slots=True)
-class _Probing:
+class _Probing(Struct):
     task: asyncio.Task[None]
     waiters: int = 0
 

@@ -14,8 +14,9 @@ This module has no clock and no I/O.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 HEDGE_DELAY_SECONDS: Final = 0.35
 """The delay before a hedge while the cluster is fast: far above its latency, and below its shortest election timeout."""
@@ -43,8 +44,7 @@ HEDGED_TRY_SECONDS: Final = 6.0
 """How long a try stays open beside its hedges: longer than a node takes to report an unknown outcome."""
 
 
-@dataclass(slots=True)
-class HedgePolicy:
+class HedgePolicy(Struct):
     """Decides when the requests of one client may be hedged."""
 
     _slow_delay: float = 0.0

@@ -25,6 +25,8 @@ import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, cast, overload
 
+from msgspec import Struct
+
 from holdfast import wire
 from holdfast.connection import retry
 from holdfast.connection.admission import Admission
@@ -53,7 +55,6 @@ from holdfast.connection.transport import (
 from holdfast.protocol.bodies import OpenSessionBody
 from holdfast.protocol.requests import RenewBody, Request
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES
-from holdfast.runtime.values import hashable_dataclass
 from holdfast.runtime.warning_summary import WarningSummary
 
 if TYPE_CHECKING:
@@ -103,8 +104,7 @@ type FirstTry = Response | FailedTry | PendingCall | UnansweredTry
 type EntryRunner = Callable[[str, Entry, float], Awaitable[GrantResponse | FirstTry | None]]
 
 
-@hashable_dataclass
-class FinalResponse:
+class FinalResponse(Struct, frozen=True):
     """The response that ended a request's retries, and whether an earlier send of that request may have taken effect."""
 
     response: Response

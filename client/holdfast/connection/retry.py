@@ -7,9 +7,10 @@ decides whether a request is safe to retry.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from enum import Enum
 from typing import Final
+
+from msgspec import Struct
 
 TRIES_MAX: Final = 10_000
 """A safety limit on the tries of one request. The deadline normally ends a request much earlier."""
@@ -43,8 +44,7 @@ class FailureKind(Enum):
     UNKNOWN = "unknown"  # no usable response: may have taken effect
 
 
-@dataclass(frozen=True, slots=True)
-class RetryPolicy:
+class RetryPolicy(Struct, frozen=True):
     """The first and the maximum backoff in seconds, and the maximum number of times that a request is sent."""
 
     backoff_first: float = 0.05
@@ -52,8 +52,7 @@ class RetryPolicy:
     tries_max: int = TRIES_MAX
 
 
-@dataclass(slots=True)
-class RepeatBudget:
+class RepeatBudget(Struct):
     """The budget that the hedges and retries of one client share, so that a slow store gets less traffic rather than more.
 
     A repeat is free if a request that was sent later has been answered, as after a failover. For a hedge that answer must have been

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast, runtime_checkable
 
+from msgspec import Struct
+
 from holdfast.runtime.values import hashable_dataclass
 
 if TYPE_CHECKING:
@@ -67,16 +69,14 @@ class NoResponse(Exception):
     """No usable response arrived, so the request may or may not have taken effect."""
 
 
-@hashable_dataclass
-class FailedTry:
+class FailedTry(Struct, frozen=True):
     """The endpoint and the error of a request that could not be sent, or got no response."""
 
     endpoint: str
     error: NotSent | NoResponse
 
 
-@hashable_dataclass
-class UnansweredTry:
+class UnansweredTry(Struct, frozen=True):
     """The endpoint and send time of a request whose connection has since closed, so that its response will never arrive."""
 
     endpoint: str

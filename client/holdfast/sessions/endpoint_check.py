@@ -22,6 +22,8 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
+from msgspec import Struct
+
 from holdfast import wire
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
@@ -51,8 +53,7 @@ class EndpointEvidence:
     asked_at: float = -math.inf
 
 
-@dataclass(frozen=True, slots=True)
-class OpenedSession:
+class OpenedSession(Struct, frozen=True):
     """A session, the endpoint that has opened it, and the cluster id in the response."""
 
     id: str
@@ -63,8 +64,7 @@ class OpenedSession:
     """Whether another try may have opened the session too, perhaps at another cluster."""
 
 
-@dataclass(frozen=True, slots=True)
-class EndpointCheck:
+class EndpointCheck(Struct, frozen=True):
     """Checks the sessions of one client against its configured `endpoints`."""
 
     endpoints: tuple[str, ...]
