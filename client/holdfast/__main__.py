@@ -22,6 +22,9 @@ from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 
 GC_THRESHOLD: Final = 20_000
 """New objects between two garbage collections. With the default, revisiting imported objects takes a tenth of a start."""
+RUNNER_GC_THRESHOLD: Final = 150_000
+"""The same for the commands that run a program. Their start makes fewer objects, and little garbage follows."""
+_RUNNERS: Final = (["lock"], ["elect"], ["once"])
 
 
 def main() -> None:
@@ -38,7 +41,7 @@ def main() -> None:
         )
     # The interpreter's last collection would visit every imported object, which takes up to a fifth of a second.
     atexit.register(gc.freeze)
-    gc.set_threshold(GC_THRESHOLD)
+    gc.set_threshold(RUNNER_GC_THRESHOLD if sys.argv[1:2] in _RUNNERS else GC_THRESHOLD)
     try:
         from holdfast.runtime.system_journal import mark_diagnostics
 
@@ -80,7 +83,7 @@ def _set_early_signal_handlers() -> None:
     elif os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         # The kernel drops a signal for which PID 1 has no handler.
         signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
-    elif sys.argv[1:2] in (["lock"], ["elect"], ["once"]) and _shares_ctrl_c_with_caller():
+    elif sys.argv[1:2] in _RUNNERS and _shares_ctrl_c_with_caller():
         # bash stops a script only if its command has died of the signal.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 

@@ -109,6 +109,11 @@ def test_blocking_client_of_a_cluster_imports_its_transport_before_the_first_cal
     assert modules & NOT_FOR_A_LOCK == {"aiohttp"}
 
 
+def test_lock_command_imports_only_what_a_lock_needs() -> None:
+    modules = loaded("import holdfast.cli.app, holdfast.cli.commands.lock, holdfast.client")
+    assert modules & {*NOT_FOR_A_LOCK, "rich"} == {"holdfast.health"}  # which explains a denial
+
+
 def test_importing_exceptions_loads_no_network_library() -> None:
     assert "aiohttp" not in loaded("import holdfast\nholdfast.NotAcquired")
 

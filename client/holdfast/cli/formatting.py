@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final
@@ -11,6 +10,7 @@ import msgspec
 
 import holdfast
 from holdfast import wire
+from holdfast.cli.endings import describe_ending, format_resolve_command
 from holdfast.payments.description import describe_payment, describe_result, summarize_payment
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import LockState
@@ -86,21 +86,6 @@ def format_elapsed_times(lock: holdfast.LockInfo) -> Iterator[str]:
     for place, waiter in enumerate(lock.waiters, start=1):
         if waiter.waited:
             yield f"  {place}. has waited {waiter.waited:.3f} s"
-
-
-def describe_ending(hold: holdfast.Previous | holdfast.Closure | holdfast.Record) -> str:
-    """Return one word for how a lock hold ended, such as "released", "expired" or "failed".
-
-    The API reports a failed hold as released, with a flag.
-    """
-    return "failed" if hold.failed else hold.ended or ""
-
-
-def format_resolve_command(key: str, token: int | None) -> str:
-    """Return the command line that reopens a key, quoted for a shell."""
-    return (
-        f"holdfast resolve {shlex.quote(key)} --token {token or '...'} --reason ... --operator ..."
-    )
 
 
 def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:

@@ -15,6 +15,7 @@ import click
 import holdfast
 from holdfast.cli import exit_codes, formatting
 from holdfast.cli.closed_keys import closed_csv
+from holdfast.cli.endings import describe_ending
 from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.layout import INDENT, KeyTable, measure_text, shorten_text, wrap_line
 from holdfast.cli.output import fail, format_json
@@ -148,7 +149,7 @@ def _build_cells(closed: holdfast.Closure, *, has_done_times: bool) -> dict[str,
         "KEY": closed.key,
         "BY": formatting.describe_state(closed),
         "TOKEN": str(closed.token),
-        "ENDED": formatting.describe_ending(closed),
+        "ENDED": describe_ending(closed),
         "LEFT": "until resolved" if closed.remaining is None else f"{closed.remaining:.1f} s",
         "RESULT": closed.result if closed.error is None else None,
         "ERROR": closed.error,

@@ -25,8 +25,8 @@ from holdfast import wire
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import connect
+from holdfast.cli.endings import describe_ending, format_resolve_command
 from holdfast.cli.errors import print_error_and_get_exit_code
-from holdfast.cli.formatting import describe_ending, format_resolve_command
 from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run.child import SignalRelay, run_child
 from holdfast.cli.run.environment import read_caller_environment

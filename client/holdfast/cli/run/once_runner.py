@@ -16,7 +16,7 @@ import holdfast
 from holdfast import wire
 from holdfast.cli import exit_codes
 from holdfast.cli.connection import connect, find_store_kind
-from holdfast.cli.formatting import format_resolve_command
+from holdfast.cli.endings import format_resolve_command
 from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run import lock_runner
 from holdfast.cli.run.child import SignalRelay
