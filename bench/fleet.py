@@ -108,6 +108,7 @@ FAST_PATHS: Final = {
     "sqlite-uncontended": {f"{SQLITE_PATH}.is_plain_request": "lambda _: False"},
     "sqlite-wakeups": {"holdfast.stores.sql.sqlite.wake_sockets.IS_SUPPORTED": "False"},
     "redis-direct": {"holdfast.blocking.driver.can_call_directly": "lambda: False"},
+    "redis-batches": {"holdfast.stores.redis.store.BATCHED_SCRIPTS": "()"},
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
 }
 """For each fast path, the names to replace to switch it off, and the source of each replacement."""
@@ -441,6 +442,7 @@ async def measure_fast_paths(run: Run) -> None:
         ("sqlite-uncontended", "store", sqlite, SHAPES["single"]),
         ("sqlite-wakeups", "store-hot", sqlite, ONE_KEY),
         ("redis-direct", "store", redis, PROCESSES_8),
+        ("redis-batches", "holdfast", redis, TASKS_64),
     ):
         if name not in chosen:
             continue

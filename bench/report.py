@@ -62,6 +62,7 @@ FAST_PATH_ROWS: Final = {
     "sqlite-uncontended": ("uncontended transaction on SQLite", "1 process"),
     "sqlite-wakeups": ("wake-up on SQLite", "8 processes on one key"),
     "redis-direct": ("direct call to Redis", "8 processes"),
+    "redis-batches": ("batches on Redis", "64 tasks"),
     "http": ("plain HTTP handler", "wrk, 64 connections"),
 }
 """The label and the load of each fast path. The page defines the terms."""

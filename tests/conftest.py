@@ -64,16 +64,23 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="turn off the SQL stores' fast paths for uncontended locks, and SQLite's wake-ups",
     )
+    parser.addoption(
+        "--batched-redis",
+        action="store_true",
+        help="send even a lone acquire or release of the Redis store's event loop in a batch",
+    )
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _choose_sql_paths(pytestconfig: pytest.Config) -> Generator[None]:
+def _choose_store_paths(pytestconfig: pytest.Config) -> Generator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if pytestconfig.getoption("--general-sql"):
             patch.setattr(
                 "holdfast.stores.sql.first_tries.FirstTries._suits_fast_path", lambda *_: False
             )
             patch.setattr("holdfast.stores.sql.sqlite.wake_sockets.IS_SUPPORTED", False)
+        if pytestconfig.getoption("--batched-redis"):
+            patch.setattr("holdfast.stores.redis.store.CALLS_FOR_BATCH_MIN", 1)
         yield
 
 

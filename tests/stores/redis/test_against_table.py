@@ -2,6 +2,7 @@
 
 The lock table grants a waiter by itself, while Redis waits for its poll. So after each step the test polls every waiter, first
 those that the table has answered. `HOLDFAST_TEST_REDIS_SEEDS=200` tries more sequences in the release tier.
+Odd seeds send their acquires and releases in batches.
 """
 
 from __future__ import annotations
@@ -354,8 +355,10 @@ def server(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[redis.Re
     ],
 )
 async def test_random_locks_shares_and_waits_give_the_responses_of_the_lock_table(
-    seed: int, redis_url: str, server: redis.Redis
+    seed: int, redis_url: str, server: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if seed % 2:
+        monkeypatch.setattr(redis_store, "CALLS_FOR_BATCH_MIN", 1)
     async with holdfast.connect(redis_url) as client:
         with server.pubsub() as notifications:
             notifications.subscribe(CHANNEL)

@@ -214,12 +214,12 @@ async def read_eviction_policy(connection: Any) -> dict[str, str]:
     return {"policy": found[1]} if found else {"unseen": "INFO has no field maxmemory_policy"}
 
 
-def pack_command(connection: Any, command: tuple[object, ...]) -> list[bytes]:
+def pack_command(encoder: Any, command: tuple[object, ...]) -> bytes:
     """Encode a command of strings and integers for `send_packed_command`, with far fewer calls than redis-py makes."""
-    encoding, errors = connection.encoder.encoding, connection.encoder.encoding_errors
+    encoding, errors = encoder.encoding, encoder.encoding_errors
     parts = [str(each).encode(encoding, errors) for each in command]
     body = b"".join([b"$%d\r\n%b\r\n" % (len(each), each) for each in parts])
-    return [b"*%d\r\n%b" % (len(parts), body)]
+    return b"*%d\r\n%b" % (len(parts), body)
 
 
 def unreachable_error(shown: str, error: Exception) -> NotSent:

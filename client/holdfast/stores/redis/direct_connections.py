@@ -85,7 +85,7 @@ class DirectConnections:
             if now > used_at + IDLE_SECONDS_MAX or connection.can_read():
                 return NotSent("the connection is stale")
             is_sent = True
-            connection.send_packed_command(pack_command(connection, command), False)
+            connection.send_packed_command([pack_command(connection.encoder, command)], False)
             response = connection.read_response()
         except (RedisError, OSError) as error:
             _raise_if_from_signal_handler(error)
