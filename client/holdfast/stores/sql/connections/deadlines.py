@@ -17,6 +17,7 @@ from __future__ import annotations
 import _socket  # the native socket: gevent replaces the one in `socket`
 import contextlib
 import math
+import select
 import socket
 import threading
 import time
@@ -93,6 +94,14 @@ class SocketWatch:
                 self.has_expired = True
                 with contextlib.suppress(OSError):  # it has just been closed
                     self._socket.shutdown(socket.SHUT_RDWR)
+
+    def is_readable(self) -> bool:
+        """Return whether the socket has unread data or is closed. Without `select.poll`, as under eventlet, return False."""
+        if not hasattr(select, "poll"):
+            return False
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        return bool(poller.poll(0))
 
     def close(self) -> None:
         """Close the duplicate of the socket."""
