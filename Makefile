@@ -117,7 +117,7 @@ test-all: $(VENV)/.ready-with-servers ## run all three tiers
 
 conformance: $(VENV)/.ready-with-servers ## run one suite on memory, SQLite, PostgreSQL, MySQL, MariaDB, Redis and a cluster
 	$(BIN)/pytest tests/conformance $(ARGS)
-	$(BIN)/pytest tests/conformance --general-sql -k "sqlite or postgres" $(ARGS)
+	$(BIN)/pytest tests/conformance --general-sql -k "sqlite or postgres or mysql" $(ARGS)
 	$(BIN)/pytest tests/conformance --batched-redis -k redis $(ARGS)
 
 ##@ Search for bugs

@@ -15,7 +15,15 @@ if TYPE_CHECKING:
 
     from holdfast.table.outcomes import Granted
 
-STORES: Final = (capabilities.POSTGRESQL.store, capabilities.SQLITE.store)
+STORES: Final = tuple(
+    each.store
+    for each in (
+        capabilities.POSTGRESQL,
+        capabilities.MYSQL,
+        capabilities.MARIADB,
+        capabilities.SQLITE,
+    )
+)
 """The stores that have a fast path."""
 WORKLOADS: Final = ("many-keys",)
 """The workloads whose keys are free so often that even a short run must reach the fast path."""
@@ -24,10 +32,11 @@ _SUFFIX: Final = ".fast-grants"
 
 def start_recording(history: Path) -> None:
     """Record the grants of the fast paths for the rest of the process. They are imported here, because SQLAlchemy is optional."""
+    from holdfast.stores.sql.mysql.fast_path import MysqlLocks
     from holdfast.stores.sql.postgresql.fast_path import PostgresLocks
     from holdfast.stores.sql.sqlite.fast_path import SqliteLocks
 
-    for fast_path in (PostgresLocks, SqliteLocks):
+    for fast_path in (PostgresLocks, MysqlLocks, SqliteLocks):
         _record_grants(fast_path, history.with_suffix(_SUFFIX))
 
 

@@ -33,7 +33,8 @@ def keep_group_deadline() -> None:
 
 
 def overlook_holder() -> None:
-    """Make the fast paths of PostgreSQL and SQLite grant a key that has a holder, but no waiter."""
+    """Make the fast paths of the SQL stores grant a key that has a holder, but no waiter."""
+    from holdfast.stores.sql.mysql import fast_path as mysql_fast_path
     from holdfast.stores.sql.postgresql import fast_path as postgres_fast_path
     from holdfast.stores.sql.postgresql import fast_statements
     from holdfast.stores.sql.sqlite import fast_path as sqlite_fast_path
@@ -43,6 +44,9 @@ def overlook_holder() -> None:
     changes = {"_IS_KEY_FREE,": "", "locks.c.ended.label": "sa.literal('released').label"}
     decision = _rebuild(sqlite_fast_path, changes)["_DECIDE"]
     mock.patch.object(sqlite_fast_path, "_DECIDE", decision).start()
+    changes = {"locks.c.ended.isnot(None),": "", "locks.c.ended,": "inline('released'),"}
+    decision = _rebuild(mysql_fast_path, changes)["_DECIDE"]
+    mock.patch.object(mysql_fast_path, "_DECIDE", decision).start()
 
 
 def strand_revived_holds() -> None:

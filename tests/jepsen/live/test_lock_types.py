@@ -69,7 +69,7 @@ def test_run_on_redis_with_a_planted_bug_is_invalid(tmp_path, mutant, violation)
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("store", ["sqlite", SERVERS[0]])
+@pytest.mark.parametrize("store", ["sqlite", *SERVERS])
 @pytest.mark.parametrize("mutant", ["", "overlooked-holder"])
 def test_run_of_the_fast_path_is_invalid_only_with_a_planted_bug(tmp_path, checkout, store, mutant):
     options = ("--store", store, "--time", "20", "--beside", str(checkout))

@@ -45,7 +45,7 @@ def before(monkeypatch):
 @pytest.mark.parametrize("keys", [[KEY], ["other", KEY]], ids=["one_key", "beside_a_used_key"])
 @pytest.mark.parametrize("mode", ["exclusive", "shared"])
 def test_new_key_is_refused_while_its_first_grant_is_hidden(first, second, before, keys, mode):
-    grants = before("send_row_locks", first.lock(KEY, mode=mode).acquire)
+    grants = before("send_locking", first.lock(KEY, mode=mode).acquire)
     with pytest.raises(holdfast.NotAcquired) as refusal:
         second.lock(keys).acquire()
     assert [each.token for each in refusal.value.holders] == [grants[0].token]
@@ -57,6 +57,6 @@ def test_repeated_import_is_unchanged_while_the_first_one_is_hidden(first, secon
 
 
 def test_new_key_is_done_while_its_import_is_hidden(first, second, before):
-    before("send_row_locks", partial(first.import_records, [RECORD], floor=0, operator="mover"))
+    before("send_locking", partial(first.import_records, [RECORD], floor=0, operator="mover"))
     with pytest.raises(holdfast.AlreadyDone):
         second.lock(KEY).acquire()

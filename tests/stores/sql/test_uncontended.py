@@ -41,6 +41,7 @@ from holdfast.stores.sql.runner.batches import run_batch
 from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.table.operations import Attempt, ForceRelease, ImportRecords, Release
+from kit import mysql
 from kit.waiting import block_until
 
 HOUR_MS = 3_600_000
@@ -50,6 +51,8 @@ NEEDS_POSTGRES = pytest.mark.needs("postgres_server")
 POSTGRES = pytest.param("postgres", marks=NEEDS_POSTGRES)
 on_postgres = pytest.mark.parametrize("url", [POSTGRES], indirect=True)
 on_both = pytest.mark.parametrize("url", ["sqlite", POSTGRES], indirect=True)
+on_all = pytest.mark.parametrize("url", ["sqlite", POSTGRES, *mysql.BOTH], indirect=True)
+on_servers = pytest.mark.parametrize("url", [POSTGRES, *mysql.BOTH], indirect=True)
 
 request_ids = itertools.count()
 
@@ -137,7 +140,7 @@ UNCLEAN = {
     "forced": force,
     "expired and given back": expire_and_give_back,
 }
-"""The free keys that only SQLite's fast path knows."""
+"""The free keys that PostgreSQL's fast path does not know."""
 DOUBTFUL = {
     "held": hold,
     "shared": lambda it: hold(it, mode="shared"),
@@ -184,7 +187,7 @@ def observe(connection, acquire):
     return text.replace(str(granted.token), "TOKEN").replace(", ", ",")
 
 
-@on_both
+@on_all
 def test_fast_acquire_equals_the_general_one_or_declines_without_an_effect(database):
     fast_path = database.dialect.create_fast_path()
     known = CLEAN if fast_path.is_decided_by_server else CLEAN | UNCLEAN
@@ -210,7 +213,7 @@ def test_fast_acquire_equals_the_general_one_or_declines_without_an_effect(datab
             database.transact(compare, name, history, request)
 
 
-@on_both
+@on_all
 def test_tokens_rise_while_the_two_paths_alternate(database):
     fast_path = database.dialect.create_fast_path()
     tokens = []
@@ -237,7 +240,7 @@ def test_request_with_a_further_feature_is_left_to_the_general_path(fields):
     assert not is_plain_request(replace(REQUEST, **fields))
 
 
-@on_postgres
+@on_servers
 def test_fast_release_equals_the_general_one(database):
     fast_path = database.dialect.create_fast_path()
     token = database.transact(fast_path.acquire, run_batch, REQUEST).token
@@ -268,7 +271,7 @@ def test_fast_acquire_changes_no_row_of_a_store_that_has_lost_its_records(databa
     assert database.transact(read_locks) == before
 
 
-@on_postgres
+@on_servers
 @pytest.mark.parametrize(
     "change", [{"session": "other"}, {"token": 1}, {"ended": "forced"}], ids=str
 )
@@ -346,7 +349,7 @@ def test_release_is_left_to_the_general_path_if_a_waiter_queues_meanwhile(databa
     assert not race(database, lambda it: hold(it, wait_ms=HOUR_MS), fast_path.release, "own", token)
 
 
-@on_postgres
+@on_servers
 @pytest.mark.parametrize("end", ["forced", "overdue"])
 def test_release_is_left_to_the_general_path_if_its_hold_was_lost(database, end):
     fast_path = database.dialect.create_fast_path()

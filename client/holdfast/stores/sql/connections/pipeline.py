@@ -55,7 +55,7 @@ def get_pipeline(connection: Connection | ConnectionPoolEntry) -> Pipeline | Non
 def send(connection: Connection, statement: Executable, values: Mapping[str, Any]) -> Rows:
     """Execute or queue `statement`, and return its rows. Pass a prebuilt statement, because compiled SQL is cached per object.
 
-    On PostgreSQL, a write without RETURNING has one empty row for each row that it has changed.
+    A write without RETURNING has one empty row for each row that it has changed.
     """
     pipeline = get_pipeline(connection)
     if pipeline is not None:

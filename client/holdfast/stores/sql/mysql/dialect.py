@@ -3,7 +3,8 @@
 Invariants:
 * Tokens are AUTO_INCREMENT values of `holdfast_tokens`, so grants of different keys do not wait for each other. Each draw first
   inserts the clock's value, which lifts the counter. So tokens rise whatever has happened to the tables.
-* No statement that locks or changes rows has a subquery, because InnoDB may lock the subquery's rows too.
+* No statement that locks or changes rows has a subquery, because InnoDB may lock the subquery's rows too. The exception is the
+  release of `fast_path.py`, whose form takes no such lock.
 * A transaction never deletes a key's row that it has inserted. MariaDB unlocks such a row before queries see the commit, and the
   next transaction can tell that only by the row that it has locked but cannot read (`key_rows.require_locked_rows`).
 * No acquire locks its session's row, which would block the renewal. That is safe: the sweep deletes only long-ended sessions.
@@ -38,6 +39,7 @@ from holdfast.stores.sql.dialect.base import (
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.losses.markers import Loss, Server
 from holdfast.stores.sql.mysql import signs, tables
+from holdfast.stores.sql.mysql.fast_path import MysqlLocks
 from holdfast.stores.sql.mysql.flushing import require_flushed_commits
 from holdfast.stores.sql.mysql.tables import token_rows
 from holdfast.stores.sql.schema import statements
@@ -45,7 +47,7 @@ from holdfast.stores.sql.schema.holder_codec import NEVER_HELD, NO_FLAGS
 from holdfast.stores.sql.schema.tables import due_index, holder_index, inline, locks, now_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from sqlalchemy import Connection, Engine, Row
     from sqlalchemy.exc import DBAPIError
@@ -146,6 +148,9 @@ class MysqlDialect(Dialect):
             connection.invalidate()  # the same name may lead to the new primary by now
             raise NotSent(driver_errors.READ_ONLY_SERVER)
 
+    def create_fast_path(self) -> MysqlLocks:
+        return MysqlLocks(self)
+
     def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
         statement = mysql.insert(table).values(rows)
         values = {name: statement.inserted[name] for name in changed}
@@ -154,9 +159,13 @@ class MysqlDialect(Dialect):
         )
 
     def send_row_locks(self, connection: Connection, keys: Sequence[str]) -> Rows:
+        self.send_locking(connection, keys)
+        return send(connection, _READ_KEY_ROWS, {"some_keys": keys})
+
+    def send_locking(self, connection: Connection, keys: Sequence[str]) -> None:
+        """Create or lock the rows of `keys`, without reading them."""
         locking = self._build_once(len(keys), lambda: self._build_row_locks(len(keys)))
         send(connection, locking, {f"key_{at}": key for at, key in enumerate(sorted(keys))})
-        return send(connection, _READ_KEY_ROWS, {"some_keys": keys})
 
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
         locking = self.build_upsert(locks, {}, "key")
@@ -219,9 +228,19 @@ class MysqlDialect(Dialect):
         return self.send_early_token_draw(connection, None)
 
     def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
-        """Draw a fencing token. Raise `LossSuspected` if a periodic check finds that the table `holdfast_records` was replaced."""
+        query = _READ_TOKEN_IF_UNUSED if keys else _READ_TOKEN
+        return self.send_draw_with_query(connection, query, {"some_keys": keys})
+
+    def send_draw_with_query(
+        self, connection: Connection, query: sa.Executable, values: Mapping[str, Any]
+    ) -> Rows:
+        """Draw a fencing token, and return the rows of `query`, in which `last_insert_id()` is that token.
+
+        Raises:
+            LossSuspected: A periodic check has found that the table `holdfast_records` was replaced.
+        """
         send(connection, _INSERT_TOKEN, {})
-        rows = send(connection, _READ_TOKEN_IF_UNUSED if keys else _READ_TOKEN, {"some_keys": keys})
+        rows = send(connection, query, values)
         info, now = connection.info, BootClock.now()
         if _CHECKED_FILE in info and now - info.get(_REVIEWED_AT, -math.inf) >= REVIEW_SECONDS:
             if first_value(send(connection, _RECORDS, {})) != info[_CHECKED_FILE]:

@@ -14,6 +14,7 @@ import pymysql
 from pymysql.constants import FIELD_TYPE
 
 from holdfast.stores.sql.connections.driver_errors import is_read_only
+from holdfast.stores.sql.connections.pipeline import list_changed_rows
 from holdfast.stores.sql.connections.prebuilt import (
     QueuedStatement,
     bind_values,
@@ -24,10 +25,11 @@ from holdfast.stores.sql.mysql.engine import BEGIN_READ, END_OF_TRANSACTION
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from contextlib import AbstractContextManager
 
     from sqlalchemy import Connection, Executable
     from sqlalchemy.exc import DBAPIError
+
+    from holdfast.stores.sql.connections.deadlines import SocketWatch
 
 _COMMIT: Final = ["COMMIT", END_OF_TRANSACTION]
 
@@ -35,9 +37,7 @@ _COMMIT: Final = ["COMMIT", END_OF_TRANSACTION]
 class MysqlPipeline:
     """The `Pipeline` of one PyMySQL connection."""
 
-    def __init__(
-        self, connection: pymysql.Connection[Any], deadline: AbstractContextManager[None]
-    ) -> None:
+    def __init__(self, connection: pymysql.Connection[Any], deadline: SocketWatch) -> None:
         self.is_idle = True
         self._cursor = connection.cursor()
         self._deadline = deadline
@@ -53,6 +53,10 @@ class MysqlPipeline:
         self._queue.append(queued)
         self.is_idle = False
         return queued
+
+    def may_be_closed(self) -> bool:
+        """Return whether the server has sent something to this idle connection, as it does when it closes it."""
+        return self._deadline.is_readable()
 
     def clear(self) -> None:
         """Drop the statements of an abandoned transaction."""
@@ -74,7 +78,7 @@ class MysqlPipeline:
             with self._deadline:
                 cursor.execute(";".join(texts), [value for each in queue for value in each.values])
                 for queued in queue:
-                    queued.rows = _load_rows(cursor.fetchall(), cursor.description)
+                    queued.rows = _load_rows(cursor)
                     answered += 1
                     cursor.nextset()
                 if commits:
@@ -101,8 +105,11 @@ def _is_one_query(queue: Sequence[QueuedStatement]) -> bool:
     return len(queue) > 1 and queue[-2].compiled.text == BEGIN_READ.text
 
 
-def _load_rows(rows: Sequence[Sequence[Any]], columns: Any) -> list[Any]:
+def _load_rows(cursor: Any) -> list[Any]:
     """Convert the result of a statement to named tuples. A VARBINARY column is `ExactText`, and is decoded."""
+    columns = cursor.description
+    if columns is None:
+        return list_changed_rows(cursor.rowcount)
     return [
         find_row_maker(columns)(
             [
@@ -112,5 +119,5 @@ def _load_rows(rows: Sequence[Sequence[Any]], columns: Any) -> list[Any]:
                 for value, column in zip(row, columns, strict=True)
             ]
         )
-        for row in rows
+        for row in cursor.fetchall()
     ]

@@ -1,6 +1,6 @@
-"""Sends a whole PostgreSQL transaction in one round trip, from a worker thread of the store.
+"""Sends a whole transaction in one round trip, from a worker thread of the store.
 
-An application's thread uses `BatchPipeline.run_unattended` instead.
+On PostgreSQL, an application's thread uses `BatchPipeline.run_unattended` instead.
 """
 
 from __future__ import annotations
