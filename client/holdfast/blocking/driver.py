@@ -1,7 +1,8 @@
 """The blocking client's driver, which sends lock and `once` requests on the calling thread, bypassing the event loop.
 
 A *direct try* saves two thread switches. It uses the thread's own WebSocket, or calls a store (`stores/direct_calls.py`). The
-thread finishes only a prompt success by itself. Admission, longer waits, retries and renewals happen on the event loop:
+thread finishes only a prompt success by itself, or the refusal of a done key. Admission, longer waits, retries and renewals happen
+on the event loop:
 
     calling thread    choose the holder --> a direct try, if allowed -- granted -----------> take delivery
                                                  |                                             ^      |
@@ -33,6 +34,7 @@ from holdfast import tracing
 from holdfast.blocking.calling_task import find_calling_task
 from holdfast.blocking.holders import choose_holder
 from holdfast.blocking.thread_streams import ThreadStreams, can_call_directly
+from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.requester import ACKNOWLEDGED
 from holdfast.connection.stream.stream_frames import (
@@ -40,7 +42,7 @@ from holdfast.connection.stream.stream_frames import (
     mark_entry,
     release_entry,
 )
-from holdfast.connection.transport import UnansweredTry
+from holdfast.connection.transport import Response, UnansweredTry
 from holdfast.errors import ClientClosed
 from holdfast.locking.acquire_loop import Takeover, check_replacements
 from holdfast.locking.acquire_request import AcquireRequest
@@ -55,6 +57,7 @@ from holdfast.sessions.claims import claim_of
 from holdfast.sessions.context_holds import list_in_context
 from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.pool_jobs import ContextMark
+from holdfast.wire import DONE_CODES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -170,7 +173,7 @@ class BlockingDriver:
     def _acquire_directly(
         self, call: AcquireCall, request: AcquireRequest, started_at: float
     ) -> ClientHold:
-        """Make a direct try of `request`, and let the event loop take over unless it is granted. Return the granted hold."""
+        """Make a direct try of `request`, and let the event loop take over unless it is granted or done. Return the hold."""
         if not request.register():  # the session has just ended
             request.hold.refuse()
             self._thread.call_soon(request.session.clean_up, request.hold)
@@ -180,6 +183,10 @@ class BlockingDriver:
         is_granted = isinstance(outcome, GrantResponse) and request.accept(outcome)
         if is_granted and request.session.is_healthy():
             return request.hold
+        if isinstance(outcome, Response) and outcome.code in DONE_CODES and request.hold.refuse():
+            # Not only in the handler of `acquire`, where an interrupt would leave the request id unfinished for ever.
+            self.give_back(request.hold, call.user)
+            raise error_from_response(outcome, call.keys)
         request.note_direct_try(outcome)
         return self._acquire_on_loop(call, Takeover(started_at, request))
 
@@ -211,7 +218,8 @@ class BlockingDriver:
     def give_back(self, hold: ClientHold, user: object) -> None:
         """Cancel the acquire, or release the lock, in the background when `user` has done no work under it. Safe to repeat."""
         hold.give_back(user)
-        self._thread.call_soon(hold.session.clean_up, hold)
+        if not hold.session.forget_if_refused(hold):
+            self._thread.call_soon(hold.session.clean_up, hold)
 
     def exit_block(self, hold: ClientHold, user: object, error: BaseException | None) -> None:
         """Release `hold` as its `with` block ends, and report a lost lock. If this method raises, call `finish_release`."""

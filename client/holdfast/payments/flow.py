@@ -118,7 +118,8 @@ class PaymentCall(OnceCall):
     def attempt(self, report: Callable[[ResultSource], object]) -> Flow:
         """Return the payment's stored outcome, or else get the outcome from `find` or by sending the payment."""
         # A crash in the lookup of a key that is no lookup yet leaves a doubt. That saves a commit, and a resend heals it.
-        self.options = replace(self.options, lookup=self.function.begins_with_lookup)
+        if self.options.lookup != self.function.begins_with_lookup:
+            self.options = replace(self.options, lookup=self.function.begins_with_lookup)
         self._open_report = ("changed", "its record has changed during this call; repeat the call")
         outcome = yield from self._run(report, may_send=True)
         if outcome is None:

@@ -178,6 +178,9 @@ class HoldSession(Protocol):
     def leave_when(self, has_ended: Callable[[], bool], hold: ClientHold, user: object) -> None:
         """Poll for the end of a transaction that is ending, and then call `leave_in_background`."""
 
+    def forget_if_refused(self, hold: ClientHold) -> bool:
+        """Stop tracking a refused acquire. Return False if `clean_up` must run all the same."""
+
     def forget(self, hold: ClientHold) -> None:
         """Stop tracking `hold`, after the cluster has acknowledged the release of its lock."""
 

@@ -256,6 +256,14 @@ class Session:
         self._registry.add(hold, user)
         return True
 
+    def forget_if_refused(self, hold: ClientHold) -> bool:
+        """Do what `clean_up` does for a refused acquire. Return False if `clean_up` must run all the same. Thread-safe."""
+        if hold.state != "refused" or not self.is_open:
+            return False
+        self.ids.mark_finished(hold.request_id)
+        self.forget(hold)
+        return self.is_open  # a retired session may end with this hold
+
     def start_monitoring(self, hold: ClientHold) -> None:
         """Start enforcing the time limit of a newly granted lock, and warn its holder if the lease is already close to expiring."""
         keeper = self._keeper
