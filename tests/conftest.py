@@ -62,7 +62,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--general-sql",
         action="store_true",
-        help="turn off the SQL stores' fast paths for uncontended locks, and SQLite's wake-ups",
+        help="turn off the SQL stores' fast paths for uncontended keys, and SQLite's wake-ups",
     )
     parser.addoption(
         "--batched-redis",
@@ -77,6 +77,10 @@ def _choose_store_paths(pytestconfig: pytest.Config) -> Generator[None]:
         if pytestconfig.getoption("--general-sql"):
             patch.setattr(
                 "holdfast.stores.sql.first_tries.FirstTries._suits_fast_path", lambda *_: False
+            )
+            patch.setattr(
+                "holdfast.stores.sql.postgresql.fast_attempts.PostgresAttempts.find_step",
+                lambda *_: None,
             )
             patch.setattr("holdfast.stores.sql.sqlite.wake_sockets.IS_SUPPORTED", False)
         if pytestconfig.getoption("--batched-redis"):

@@ -136,7 +136,7 @@ class AcquireRecord:
 
 
 class HoldSession(Protocol):
-    """The interface of `Session` for code that works with a held lock. The first twelve members are thread-safe."""
+    """The interface of `Session` for code that works with a held lock. The first thirteen members are thread-safe."""
 
     is_open: bool
 

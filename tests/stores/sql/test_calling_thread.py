@@ -6,7 +6,7 @@ import itertools
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import psycopg
 import pytest
@@ -109,7 +109,10 @@ def record_setting(admin, name):
 
 @blocking_sweeps.IGNORE_ABANDONED_OBJECTS
 @pytest.mark.timeout(300)
-def test_interrupt_at_any_step_leaves_no_transaction_and_no_lock(postgres_url, own_batches):
+@pytest.mark.parametrize(
+    "call", [blocking_sweeps.lock, pytest.param(blocking_sweeps.once, marks=pytest.mark.release)]
+)
+def test_interrupt_at_any_step_leaves_no_transaction_and_no_lock(postgres_url, own_batches, call):
     visited, places, quiet_calls = set(), [], 0
     with (
         connect(postgres_url) as hf,
@@ -121,9 +124,10 @@ def test_interrupt_at_any_step_leaves_no_transaction_and_no_lock(postgres_url, o
             own_batches.clear()
             block_until(lambda: cycle(hf) and own_batches)
             interrupter = blocking_sweeps.Interrupter(visited)
-            interrupter.run(blocking_sweeps.lock(hf, f"step/{step}", 0.0, lambda: None))
+            interrupter.run(call(hf, f"step/{step}", 0.0, lambda: None))
             places.append(interrupter.place)
-            assert cycle(other, f"step/{step}"), interrupter.place
+            with suppress(holdfast.AlreadyDone, holdfast.InDoubt):  # no attempt has the key then
+                assert cycle(other, f"step/{step}"), interrupter.place
             quiet_calls = 0 if interrupter.place else quiet_calls + 1
             if quiet_calls == blocking_sweeps.QUIET_CALLS:
                 break

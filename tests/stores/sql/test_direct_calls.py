@@ -17,6 +17,7 @@ from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores import direct_calls
 from holdfast.stores.sql.calls import acquires
 from holdfast.stores.sql.postgresql.fast_path import PostgresLocks
+from holdfast.stores.sql.runner.database import Database
 from kit.waiting import block_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.sampled("url", per_file=True)]
@@ -134,11 +135,16 @@ def test_acquire_that_must_wait_keeps_its_place_and_is_granted_on_the_event_loop
 def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
     hf, responses, monkeypatch, lost
 ):
-    run_blocking, runs = DaemonThreadPool.run_blocking, []
+    runs = []
 
-    def lose_response(self, work, seconds):
-        outcome = run_blocking(self, work, seconds)
-        return TimeoutError() if len(responses) + 1 == lost else outcome
+    def lose_response(owner, name):
+        run = getattr(owner, name)
+
+        def run_and_lose(*call, **options):
+            outcome = run(*call, **options)
+            return TimeoutError() if len(responses) + 1 == lost else outcome
+
+        monkeypatch.setattr(owner, name, run_and_lose)
 
     @hf.once("k/{name}")
     def collect(name: str) -> str:
@@ -146,7 +152,8 @@ def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
         return "paid"
 
     monkeypatch.setattr(HedgePolicy, "delay", lambda *_: 0.0)  # on a cluster, a hedge would be due
-    monkeypatch.setattr(DaemonThreadPool, "run_blocking", lose_response)
+    lose_response(DaemonThreadPool, "run_blocking")
+    lose_response(Database, "run_on_calling_thread")
     assert collect("a") == "paid"
     paused = [None] if lost == 1 else []
     assert responses == ["GrantResponse"] * (lost - 1) + ["UnansweredTry", *paused]

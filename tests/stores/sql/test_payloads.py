@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 
 import holdfast
 from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.runtime import threads, work_queue
+from holdfast.stores import direct_calls
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import acquires, endings, listings, session_calls
@@ -130,6 +132,29 @@ def test_no_statement_has_a_payload_in_its_text(
             patch.undo()
             write_every_kind_of_record(hf, marker)
     assert "payments/forced" in read_log()
+    assert list_lines_with(marker, read_log()) == []
+
+
+@pytest.mark.parametrize("options", ["", "?prepare=false"], ids=["prepared", "unprepared"])
+def test_no_statement_of_the_fast_path_has_a_payload_in_its_text(
+    postgres_url, monkeypatch, read_log, marker, options
+):
+    monkeypatch.setattr(threads, "has_greenlets", lambda: False)  # other tests import gevent
+    monkeypatch.setattr(work_queue, "has_greenlets", lambda: False)
+    monkeypatch.setattr(direct_calls, "PAUSE_SECONDS", 0.0)
+    orders = map(str, itertools.count())
+    with holdfast.connect_sync(postgres_url + options) as hf:
+
+        @hf.payment("warm/{order}", find=lambda *_: None, book=lambda *_: None, resend_for=60)
+        def collect(order: str, iban: str):
+            return holdfast.Paid(iban)
+
+        def has_taken_fast_path():
+            collect(next(orders), marker)
+            return "done_request" in read_log()
+
+        block_until(has_taken_fast_path)
+        write_every_kind_of_record(hf, marker)
     assert list_lines_with(marker, read_log()) == []
 
 

@@ -17,6 +17,8 @@ from stores.sql.workload import KINDS, SESSION, Workload, add_rows
 OTHER_ROWS = 4_000
 PAGES_PER_STATEMENT_MAX = 36
 """More than a statement needs to write two rows with their index entries, and less than an index on `OTHER_ROWS` names has."""
+PAGES_OF_NEW_ATTEMPT = 18
+"""What the fast path's grant of an attempt may add for its third row. A scan of an index would exceed that too."""
 
 
 @pytest.fixture
@@ -49,7 +51,11 @@ def find_expensive_statements(admin, workload):
     statements = count_pages(admin, workload.run_all)
     assert len(statements) > len(KINDS)
     pages = {each.query: (each.pages - each.rows) // each.calls for each in statements}
-    return {query: count for query, count in pages.items() if count > PAGES_PER_STATEMENT_MAX}
+    return {
+        query: count
+        for query, count in pages.items()
+        if count > PAGES_PER_STATEMENT_MAX + PAGES_OF_NEW_ATTEMPT * ("new_attempt" in query)
+    }
 
 
 def keep_empty(admin, workload):

@@ -7,12 +7,24 @@ import itertools
 import sqlalchemy as sa
 
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
+from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql.calls import acquires, endings, forcing, polls, reads, session_calls
 from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.rows.outcomes import DELETION_BATCH_SIZE
+from holdfast.stores.sql.runner.batches import run_batch
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
-from holdfast.table.operations import Attempt, ForceRelease, MarkAttempt, MarkWithNote, Release
+from holdfast.table.operations import (
+    Acquire,
+    Attempt,
+    Complete,
+    ForceRelease,
+    MarkAttempt,
+    MarkWithNote,
+    OpenSession,
+    Release,
+    Terms,
+)
 
 HOUR_MS = 3_600_000
 FAR_FUTURE_MS = 2**50
@@ -91,6 +103,23 @@ class Workload:
         self.call(endings.mark_attempt, MarkWithNote(SESSION, token, "pending", 0, "paid"))
         self.complete(token)
 
+    def fast_payment(self, key):
+        def decide(operation):
+            step = self._database.dialect.create_fast_attempts(granted).find_step(operation)
+            return step and self.call(step, run_batch)
+
+        def build_acquire():
+            number, terms = next(self._request_ids), Terms(attempt=Attempt(key, "d", payment=True))
+            return Acquire((key,), SESSION, request_id=number, settled=number - 1, terms=terms)
+
+        granted, acquire = GrantedHolds(lambda: 0.0), build_acquire()
+        granted.record_request(OpenSession(SESSION, HOUR_MS, None))
+        if grant := decide(acquire):
+            granted.record_success(acquire, grant, 0.0)
+            assert decide(MarkWithNote(SESSION, grant.token, "pending", 0, "paid"))
+            assert decide(Complete(SESSION, grant.token, "paid", HOUR_MS))
+            assert isinstance(decide(build_acquire()), Refusal)
+
     def failure(self, key):
         token = self.acquire(key, attempt=Attempt(key, "digest"))
         self.call(endings.release_hold, SESSION, token, "no_effect")
@@ -162,6 +191,7 @@ KINDS = (
     Workload.semaphore,
     Workload.once,
     Workload.payment,
+    Workload.fast_payment,
     Workload.failure,
     Workload.cancel,
     Workload.retries,

@@ -112,6 +112,7 @@ class SqlStore(Store):
         self._has_met_pause = False
         """Whether the store was last seen to pause its grants after a loss. Acquires then check the pause before they lock rows."""
         self._first_tries = FirstTries(self._database, self._work)
+        self._fast_attempts = self._database.dialect.create_fast_attempts(self.granted)
         self._recovery = Recovery(self._database, self._renewals, self.granted, clock)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
         self._wakeup_receiver = self._database.dialect.create_wakeup_receiver(self._wakes.wake)
@@ -359,6 +360,11 @@ class SqlStore(Store):
     def _run_directly(self, operation: Operation, seconds: float) -> object:
         """Run a call for `DirectCalls`, and return its result or its error."""
         if self._work.is_ready:
+            if (step := self._fast_attempts.find_step(operation)) is not None:
+                run = self._database.run_on_calling_thread
+                outcome = run(step, seconds=seconds, pool=self._work)
+                if outcome is not None and not isinstance(outcome, NotSent):
+                    return outcome
             match operation:
                 case Acquire() if request := convert_acquire(operation):
                     return self._acquire_directly(request, seconds)

@@ -10,7 +10,7 @@ Three mistakes in a new transaction can let two callers hold a key, or run finis
   the timeline), and the row may name a group, whose members have leases of their own. Call `attempts.read_locked_keys`, which
   ends overdue sessions in this transaction.
 * Adding a reason to refuse a grant only here. The fast paths grant without running `acquires.py`, so the reason also belongs in
-  `dialect/fast_conditions.py`.
+  `dialect/fast_conditions.py`. A new rule for a mark or a completion also belongs in `postgresql/fast_attempts.py`.
 
 Send statements by the rules of `connections/pipeline.py`, and write them by those of `schema/lookups.py`.
 """

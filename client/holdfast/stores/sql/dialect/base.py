@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Pro
 import sqlalchemy as sa
 
 from holdfast.stores.sql.connections.pipeline import Rows, commit_early, send
+from holdfast.stores.sql.dialect.fast_attempts import UncontendedAttempts
 from holdfast.stores.sql.dialect.fast_path import UncontendedLocks
 from holdfast.stores.sql.schema import migration, statements
 from holdfast.stores.sql.schema.holder_codec import NEVER_HELD, NO_FLAGS
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from sqlalchemy.exc import DBAPIError
 
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.granted_holds import GrantedHolds
     from holdfast.stores.listener import Listener
     from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.losses.markers import Loss, Marker, StoredMarker
@@ -179,6 +181,10 @@ class Dialect(ABC):
     def create_fast_path(self) -> UncontendedLocks:
         """Create one client's fast path for uncontended locks."""
         return UncontendedLocks()
+
+    def create_fast_attempts(self, granted: GrantedHolds) -> UncontendedAttempts:
+        """Create one client's fast path for uncontended attempts."""
+        return UncontendedAttempts(granted)
 
     @abstractmethod
     def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:

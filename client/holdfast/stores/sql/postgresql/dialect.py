@@ -38,6 +38,7 @@ from holdfast.stores.sql.postgresql.engine import (
     default_libpq_parameters,
     open_postgres,
 )
+from holdfast.stores.sql.postgresql.fast_attempts import PostgresAttempts
 from holdfast.stores.sql.postgresql.fast_path import PostgresLocks
 from holdfast.stores.sql.schema import namespaces, statements
 from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine, Row
     from sqlalchemy.exc import DBAPIError
 
+    from holdfast.stores.granted_holds import GrantedHolds
     from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
     from holdfast.stores.sql.dialect.base import ListenerFactory
     from holdfast.stores.sql.losses.markers import Marker
@@ -173,6 +175,9 @@ class PostgresDialect(Dialect):
 
     def create_fast_path(self) -> PostgresLocks:
         return PostgresLocks()
+
+    def create_fast_attempts(self, granted: GrantedHolds) -> PostgresAttempts:
+        return PostgresAttempts(granted)
 
     def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
         return statements.add_conflict_clause(postgresql.insert(table), rows, changed)

@@ -69,12 +69,7 @@ class PostgresLocks(UncontendedLocks):
     ) -> Granted | None:
         if may_respell(connection, request.keys):
             return None
-        values = {
-            **bind_request(connection, request),
-            **_bind_stored_texts(request),
-            "a_stamp": connection.info[CHECKED_STAMP],
-        }
-        hold = run(connection, (ADD_KEY_ROW, GRANT), values)
+        hold = run(connection, (ADD_KEY_ROW, GRANT), bind_grant(connection, request))
         return None if hold is None else self._accept_grant(request, hold)
 
     def release(self, connection: Connection, run: BatchRunner, session: str, token: int) -> bool:
@@ -139,6 +134,15 @@ class PostgresLocks(UncontendedLocks):
         previous = Previous(hold.previous_token, "released") if hold.previous_token else None
         horizon = max(0, hold.token - base.PREVIOUS_HOLDS_RETAINED)
         return base.build_grant(request, hold.token, hold.left_ms, (previous,), horizon)
+
+
+def bind_grant(connection: Connection, request: StoreAcquireRequest) -> dict[str, object]:
+    """Return the values of the parameters of `ADD_KEY_ROW` and `GRANT`."""
+    return {
+        **bind_request(connection, request),
+        **_bind_stored_texts(request),
+        "a_stamp": connection.info[CHECKED_STAMP],
+    }
 
 
 def _send_acquires(connection: Connection, requests: Mapping[str, StoreAcquireRequest]) -> Rows:

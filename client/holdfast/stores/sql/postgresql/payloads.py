@@ -10,12 +10,15 @@ statement has a *template* of each column, into which the server splices the pay
 A payload that is in neither place, such as the result of a key that is reopened, raises `PayloadsNotBound`. The transaction is then
 repeated, and binds that payload too.
 
+The fast path has no transaction between its round trips. It *stages* the payloads in a setting of the session, which only it reads.
+
 Invariant: a template only replaces bytes with a reference to equal bytes, so a column has the same value as on other databases.
 A reference that the server cannot resolve fails the statement.
 """
 
 from __future__ import annotations
 
+import secrets
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import sqlalchemy as sa
@@ -25,7 +28,7 @@ from sqlalchemy.sql.functions import FunctionElement
 
 from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.connections.engines import BINDS_OPTION
-from holdfast.stores.sql.dialect.base import PayloadsNotBound
+from holdfast.stores.sql.dialect.base import PayloadsNotBound, RecordWrite
 from holdfast.stores.sql.rows.once_codec import find_payloads
 from holdfast.stores.sql.schema.lookups import select_by_index
 from holdfast.stores.sql.schema.statements import (
@@ -39,7 +42,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from holdfast.stores.sql.connections.prebuilt import BatchPipeline
-    from holdfast.stores.sql.dialect.base import RecordWrite
 
 _SETTING: Final = inline("holdfast.payloads")
 """The name of the PostgreSQL setting that has a transaction's payloads, in hexadecimal and separated by commas."""
@@ -73,10 +75,15 @@ def _bind_numbers(name: str) -> sa.ColumnElement[Any]:
     return sa.cast(sa.bindparam(name, type_=sa.Text), postgresql.ARRAY(sa.Integer))
 
 
-# IS NULL keeps the payloads out of the response. PgDog would also take a bare `set_config` for a SET, and repeat it as text.
-_BIND: Final = sa.select(
-    sa.func.set_config(_SETTING, sa.bindparam("payloads", type_=sa.Text), sa.true()).is_(None)
-).execution_options(**{BINDS_OPTION: True})
+def _build_binding(setting: sa.ColumnElement[str], *, is_local: bool) -> sa.Select[bool]:
+    """Build the query that binds payloads. It reads no table: a query that has waited for one may be logged with its parameters."""
+    payloads = sa.bindparam("payloads", type_=sa.Text)
+    binding = sa.func.set_config(setting, payloads, sa.true() if is_local else sa.false())
+    # IS NULL keeps the payloads out of the response. PgDog would also take a bare `set_config` for a SET, and repeat it as text.
+    return sa.select(binding.is_(None)).execution_options(**{BINDS_OPTION: True})
+
+
+_BIND: Final = _build_binding(_SETTING, is_local=True)
 _BOUND_PARTS: Final = sa.select(
     sa.func.string_to_array(sa.func.current_setting(_SETTING, sa.true()), inline(","))
 ).scalar_subquery()
@@ -103,16 +110,25 @@ _KEPT_PARTS: Final = sa.func.array(
     .order_by(_slices.c.place)
     .scalar_subquery()
 )
+_TEMPLATES: Final = (
+    sa.bindparam("digest_template", type_=sa.Text),
+    sa.bindparam("result_template", type_=sa.Text),
+)
 _UPSERT: Final = add_conflict_clause(
     postgresql.insert(records),
     bind_all_columns(records)
-    | _splice_columns(
-        sa.bindparam("digest_template", type_=sa.Text),
-        sa.bindparam("result_template", type_=sa.Text),
-        sa.func.array_cat(_BOUND_PARTS, _KEPT_PARTS),
-    ),
+    | _splice_columns(*_TEMPLATES, sa.func.array_cat(_BOUND_PARTS, _KEPT_PARTS)),
     RECORD_VALUES,
 )
+
+_STAGE_SETTING: Final = inline("holdfast.staged_payloads")
+_STAGED: Final = sa.func.current_setting(_STAGE_SETTING, sa.true())
+STAGE: Final = _build_binding(_STAGE_SETTING, is_local=False)
+"""The query that stages the payloads of `StagedPayloads.bind`."""
+ARE_STAGED: Final = sa.func.strpos(_STAGED, sa.bindparam("stage_id", type_=sa.Text)) == inline(1)
+"""The condition that the server's session has the payloads to which the templates refer."""
+STAGED_COLUMNS: Final = _splice_columns(*_TEMPLATES, sa.func.string_to_array(_STAGED, inline(",")))
+"""The SQL for the columns `digest` and `result`, given the values of `StagedPayloads.build_templates`."""
 
 
 def forget_payloads(connection: sa.Connection) -> None:
@@ -174,6 +190,23 @@ class TemplatedRow:
         else:
             self.missing.append(payload)
         return len(self._bound) + len(self.slices)
+
+
+class StagedPayloads:
+    """The payloads of one step of the fast path. A random id precedes them, so that no write can take those of another step."""
+
+    def __init__(self, payloads: Iterable[bytes]) -> None:
+        self._id = secrets.token_hex(8)
+        self._places = {each: place for place, each in enumerate(dict.fromkeys(payloads), 2)}
+
+    def bind(self) -> dict[str, object]:
+        """Return the value of the parameter of `STAGE`."""
+        return {"payloads": ",".join([self._id, *[each.hex() for each in self._places]])}
+
+    def build_templates(self, columns: Mapping[str, object]) -> dict[str, object] | None:
+        """Return the values that write a record's `columns`, or None if those have a payload that is not staged."""
+        row = TemplatedRow(RecordWrite({"expires_ms": None, **columns}), self._places)
+        return None if row.missing else row.values | {"stage_id": self._id}
 
 
 def _build_rows(connection: sa.Connection, writes: Iterable[RecordWrite]) -> list[TemplatedRow]:

@@ -11,7 +11,7 @@ An application's thread may use `run_unattended`. A signal handler or an excepti
     before the message's last byte   the server has begun nothing
     after it                         the server commits or rolls back without a further message
 
-So no transaction waits for that thread.
+So no transaction waits for that thread. Queries that bind values have several messages, but they lock no row.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from holdfast.stores.sql.connections.driver_errors import (
     get_sqlstate,
     is_read_only,
 )
-from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
+from holdfast.stores.sql.connections.engines import BINDS_OPTION, READ_ONLY_OPTION
 from holdfast.stores.sql.connections.prebuilt import (
     Compiled,
     QueuedStatement,
@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
+    from psycopg.abc import Buffer
     from psycopg.pq.abc import PGconn, PGresult
     from sqlalchemy import Connection, Engine, Executable
     from sqlalchemy.exc import DBAPIError
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
 
 _DIALECT: Final = psycopg_dialect.dialect(paramstyle="numeric_dollar")  # type: ignore[no-untyped-call]
 _FAILED: Final = int(pq.ExecStatus.FATAL_ERROR)
+_SYNCED: Final = int(pq.ExecStatus.PIPELINE_SYNC)
 _TEXT: Final = PyFormat.TEXT
 _CONNECTED: Final = int(pq.ConnStatus.OK)
 _IDLE: Final = int(pq.TransactionStatus.IDLE)
@@ -188,8 +190,11 @@ class LibpqPipeline:
         if type(value) is bytes:
             # psycopg would escape it for a string literal, which depends on `standard_conforming_strings`.
             value = rf"\x{value.hex()}"
-        text = self._transformer.get_dumper(value, _TEXT).dump(value)
+        text = self._dump(value)
         return b"NULL" if text is None else self._quote(text)
+
+    def _dump(self, value: object) -> Buffer | None:
+        return self._transformer.get_dumper(value, _TEXT).dump(value)
 
     @property
     def is_idle(self) -> bool:
@@ -199,7 +204,7 @@ class LibpqPipeline:
     @property
     def is_ready(self) -> bool:
         """Whether the connection works, and has neither unsent statements nor unread results."""
-        return self.is_idle and not self._queue
+        return self.is_idle and not self._queue and not self._pgconn.pipeline_status
 
     def may_be_closed(self) -> bool:
         """Return whether the server has sent something to this idle connection, as it does when it closes it."""
@@ -308,7 +313,7 @@ class LibpqPipeline:
     ) -> Any:
         """Run statements as one implicit transaction, and return the last one's row or None (`BatchRunner`).
 
-        Unless `is_ready` is true afterwards, call `finish_abandoned`.
+        If the first one has `BINDS_OPTION`, none may lock a row. Unless `is_ready` is true afterwards, call `finish_abandoned`.
 
         Raises:
             NotSent: The statements had no effect. If one has failed, `run` will report its error.
@@ -321,14 +326,70 @@ class LibpqPipeline:
             or not poolers.can_omit_begin(connection)
         ):
             raise NotSent("the connection does not suit an implicit transaction")
+        if statements[0].get_execution_options().get(BINDS_OPTION):
+            return self._query_unattended(seconds, connection, statements, values)
         poolers.begin_transaction(connection)
         for each in statements:
             self.send(connection, each, values)
         queue = self._queue
         self.clear()
+        self._exchange_unattended(seconds, partial(self._exchange, queue))
+        return next(iter(queue[-1]), None)
+
+    def _query_unattended(
+        self,
+        seconds: float,
+        connection: Connection,
+        queries: Sequence[Executable],
+        values: Mapping[str, Any],
+    ) -> Any:
+        """Run queries whose values stay out of their text, and which may leave a setting for the connection's next transaction."""
+        if poolers.has_pooler(connection):
+            raise NotSent("a pooler may give the next transaction another session")
+        queue, prepared = [], self._prepared
+        for query in queries:
+            compiled, ordered = _compile(connection, query, values)
+            bound = QueuedStatement(self, connection, compiled, list(map(self._dump, ordered)))
+            queue.append(bound)
+            if (
+                prepared
+                and prepared.admit(compiled.text)
+                and prepared.needs_preparation(compiled.text)
+            ):
+                preparation = prepared.build_preparation(compiled.text)
+                self._exchange_unattended(seconds, partial(self._prepare, bound, preparation))
+        self._exchange_unattended(seconds, partial(self._exchange_queries, queue))
+        return next(iter(queue[-1]), None)
+
+    def _prepare(
+        self, bound: QueuedStatement, preparation: bytes, results: list[PGresult], silence_ms: float
+    ) -> _Batch:
+        self._pgconn.send_query(preparation)
+        self._receive_all(results, silence_ms)
+        return _Batch([(bound, False)], {bound.compiled.text})
+
+    def _exchange_queries(
+        self, queue: list[QueuedStatement], results: list[PGresult], silence_ms: float
+    ) -> _Batch:
+        pgconn = self._pgconn
+        pgconn.enter_pipeline_mode()
+        for each in queue:
+            text = each.compiled.text
+            if self._prepared and self._prepared.admit(text):
+                pgconn.send_query_prepared(preparing.derive_name(text), each.values)
+            else:
+                pgconn.send_query_params(text.encode(), each.values)
+        pgconn.pipeline_sync()
+        self._receive_until_sync(results, silence_ms)
+        return _Batch([(each, True) for each in queue], set())
+
+    def _exchange_unattended(
+        self, seconds: float, exchange: Callable[[list[PGresult], float], _Batch]
+    ) -> None:
+        """Make a round trip with `exchange`, which fills a list with the results. Report its failure as `run_unattended` does."""
         results: list[PGresult] = []
         try:
-            batch = self._exchange(queue, results, seconds * 1000)
+            batch = exchange(results, seconds * 1000)
         except _ResponseLate:
             self._is_response_late = True
             raise NoResponse(f"no response within {seconds:.3g} s") from None
@@ -336,7 +397,7 @@ class LibpqPipeline:
             raise NoResponse(describe_driver_error(lost)) from lost
         failure = self._load_results(batch, results)
         if failure is None:
-            return next(iter(queue[-1]), None)
+            return
         if get_sqlstate(failure.cause).startswith(_ROLLBACK_STATES):
             raise NotSent("a statement has failed")
         raise NoResponse(f"a statement or its commit has failed: {failure.cause}")
@@ -354,7 +415,10 @@ class LibpqPipeline:
         self._is_response_late = False
         try:
             with self._deadline:
-                self._receive_all([])
+                if self._pgconn.pipeline_status:
+                    self._receive_until_sync([])
+                else:
+                    self._receive_all([])
         except (psycopg.OperationalError, OSError) as lost:
             log.debug("a connection was lost before its late response: %s", lost)
             discard_pool(connection, lost)
@@ -382,12 +446,15 @@ class LibpqPipeline:
             pgconn.send_query_params(text, None)
         pgconn.send_query_params(bound.compiled.text.encode(), bound.values)
         pgconn.pipeline_sync()
-        batch = _Batch([(each, True) for each in (*queue, bound)], set())
-        for _ in batch.steps:
-            self._receive_all(results)
-        self._receive_all([])  # the result of the Sync
-        pgconn.exit_pipeline_mode()
-        return batch
+        self._receive_until_sync(results)
+        return _Batch([(each, True) for each in (*queue, bound)], set())
+
+    def _receive_until_sync(self, results: list[PGresult], silence_ms: float | None = None) -> None:
+        """Read the `results` of all statements before the Sync, and leave libpq's pipeline mode."""
+        while not results or results[-1].status != _SYNCED:
+            self._receive_all(results, silence_ms)
+        results.pop()
+        self._pgconn.exit_pipeline_mode()
 
     def _send_all(self, queue: list[QueuedStatement]) -> _Batch:
         """Send the statements in `queue` as one query, with the preparations that they need."""

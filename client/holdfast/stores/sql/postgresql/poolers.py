@@ -142,7 +142,7 @@ def can_omit_begin(connection: Connection) -> bool:
     return bool(connection.info[_CAN_OMIT_BEGIN])
 
 
-def has_pooler(entry: ConnectionPoolEntry) -> bool:
+def has_pooler(entry: Connection | ConnectionPoolEntry) -> bool:
     """Return whether a connection has turned out to lead to a pooler when it was opened."""
     return entry.info[_POOLED] is not None
 

@@ -134,14 +134,30 @@ def begin_attempt(
 ) -> Granted:
     """Store a new `once` attempt. Return `granted` plus the key's earlier in-doubt state and its idempotency key version."""
     record = record or KeyRecord(attempt.key, now_ms)
-    terms, now_ms = Terms(attempt=attempt), record.now_ms
-    hold = Hold(granted.token, request.session, request.keys, owner, terms, request.context, now_ms)
-    moment = DatabaseMoment(now_ms)
-    doubts.inherit_closed_key(moment, hold, attempt, record.closure)
-    verification.set_first_stage(hold, periods, now_ms, has_waited=has_waited)
+    hold = build_attempt_hold(
+        request, attempt, owner, granted.token, record, periods, has_waited=has_waited
+    )
     columns = encode_attempt(hold, granted.previous[0], record.completed_by)
     once_rows.replace_records(connection, [attempt.key], columns, record.stored)
-    return describe_inheritance(moment, hold, generation, granted)
+    return describe_inheritance(DatabaseMoment(record.now_ms), hold, generation, granted)
+
+
+def build_attempt_hold(
+    request: StoreAcquireRequest,
+    attempt: Attempt,
+    owner: str | None,
+    token: int,
+    record: KeyRecord,
+    periods: Periods,
+    *,
+    has_waited: bool,
+) -> Hold:
+    """Return the hold of a new `once` attempt in its first stage, with what it inherits from the key's `record`."""
+    terms, now_ms = Terms(attempt=attempt), record.now_ms
+    hold = Hold(token, request.session, request.keys, owner, terms, request.context, now_ms)
+    doubts.inherit_closed_key(DatabaseMoment(now_ms), hold, attempt, record.closure)
+    verification.set_first_stage(hold, periods, now_ms, has_waited=has_waited)
+    return hold
 
 
 def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted:

@@ -68,9 +68,10 @@ _CURRENT: Final = _ALL.where(or_(IS_OPEN_RECORD, records.c.expires_ms > now_ms()
 _IN_KEY_ORDER: Final = _CURRENT.order_by(records.c.key).with_hint(
     records, "FORCE INDEX (PRIMARY)", "mysql"
 )
-_SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
+SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
     records.c.token == bindparam("a_token")
 )
+"""The query for the record that the hold `a_token` has written."""
 _SELECT_BY_KEYS: Final = select_by_index(_CURRENT, records.c.key, SOME_KEYS)
 _FIND_ANY: Final = select_by_index(select(records.c.token), records.c.key, SOME_KEYS)
 _BLANK: Final = dict.fromkeys(records.c.keys())
@@ -101,7 +102,7 @@ def send_rare_records_query(connection: Connection, keys: Sequence[str]) -> Rows
 
 def send_attempt_query(connection: Connection, token: int) -> Rows:
     """Send the query for the `holdfast_records` row of the running attempt with this token."""
-    return send(connection, _SELECT_BY_TOKEN, {"a_token": token})
+    return send(connection, SELECT_BY_TOKEN, {"a_token": token})
 
 
 def decode_records(rows: Rows, held: Collection[int] | None) -> dict[str, KeyRecord]:
