@@ -15,6 +15,7 @@ from holdfast.connection.requester import ACKNOWLEDGED
 from holdfast.runtime import threads
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores import direct_calls
+from holdfast.stores.sql.call_batches import CallBatcher
 from holdfast.stores.sql.calls import acquires
 from holdfast.stores.sql.postgresql.fast_path import PostgresLocks
 from holdfast.stores.sql.runner.database import Database
@@ -162,7 +163,7 @@ def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
 
 @pytest.mark.parametrize("is_granted_first", [True, False])
 def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch, is_granted_first):
-    run_blocking, cancel = DaemonThreadPool.run_blocking, acquires.cancel_acquire
+    run_blocking, cancel = CallBatcher.run_blocking, acquires.cancel_acquire
     is_cancelled, late = threading.Event(), []
 
     def interrupt(self, work, seconds):
@@ -180,7 +181,7 @@ def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch,
     with hf.lock("other") as other:
         with monkeypatch.context() as patch:
             patch.setattr(PostgresLocks, "is_decided_by_server", False)
-            patch.setattr(DaemonThreadPool, "run_blocking", interrupt)
+            patch.setattr(CallBatcher, "run_blocking", interrupt)
             patch.setattr(acquires, "cancel_acquire", cancel_and_tell)
             with pytest.raises(KeyboardInterrupt), hf.lock("k"):
                 pass
