@@ -13,7 +13,7 @@ A release is sent together with its commit. Waiters poll, so it need not look fo
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 
 import msgspec
 import sqlalchemy as sa
@@ -37,11 +37,12 @@ from holdfast.stores.sql.schema.tables import inline, locks, now_ms, sessions
 from holdfast.table.outcomes import Ended
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from sqlalchemy import Connection
 
     from holdfast.stores.base import StoreAcquireRequest
-    from holdfast.stores.sql.connections.pipeline import BatchRunner
-    from holdfast.stores.sql.mysql.dialect import MysqlDialect
+    from holdfast.stores.sql.connections.pipeline import BatchRunner, Rows
     from holdfast.table.outcomes import Granted
 
 HOLDS_REMEMBERED_MAX: Final = 1_000
@@ -96,10 +97,20 @@ _RELEASE: Final = (
 )
 
 
+class _SharedSteps(Protocol):
+    """The steps that this path shares with the general transaction. `MysqlDialect` has them."""
+
+    def send_locking(self, connection: Connection, keys: Sequence[str]) -> None: ...
+
+    def send_draw_with_query(
+        self, connection: Connection, query: sa.Executable, values: Mapping[str, Any]
+    ) -> Rows: ...
+
+
 class MysqlLocks(UncontendedLocks):
     """Grants and releases the uncontended locks of one client."""
 
-    def __init__(self, dialect: MysqlDialect) -> None:
+    def __init__(self, dialect: _SharedSteps) -> None:
         self._dialect = dialect
         self._keys_by_token: dict[int, str] = {}
 
