@@ -288,7 +288,8 @@ class Requester:
         crowded = CrowdedKeyBackoff(
             self.admission, self.clock, self.draw, tries, has_place=has_place
         )
-        began_at = getattr(first, "sent_at", self.clock.now())
+        sent_at = getattr(first, "sent_at", None)
+        began_at = self.clock.now() if sent_at is None else sent_at
         if state.is_budgeted:
             self._count_call(first)
         tries.sent_at = began_at

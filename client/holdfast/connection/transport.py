@@ -74,6 +74,8 @@ class FailedTry(Struct, frozen=True):
 
     endpoint: str
     error: NotSent | NoResponse
+    sent_at: float | None = None
+    """The send time of a first try that may have taken long to fail."""
 
 
 class UnansweredTry(Struct, frozen=True):

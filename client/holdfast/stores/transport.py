@@ -233,7 +233,7 @@ class StoreTransport:
         except (Refusal, Problem) as problem:
             return self._report_problem(problem, sent_at, endpoint)
         except (NotSent, NoResponse) as error:
-            return FailedTry(endpoint, error)
+            return FailedTry(endpoint, error, sent_at)
         if type(outcome) is outcomes.Granted:
             return build_grant_response(sent_at, outcome, outcome.keys, outcome.mode, outcome.limit)
         return ACKNOWLEDGED
