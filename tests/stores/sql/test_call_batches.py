@@ -13,13 +13,16 @@ import pytest
 import sqlalchemy as sa
 
 import holdfast
+from holdfast.connection import requester
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.runtime import threads
 from holdfast.stores import direct_calls
 from holdfast.stores.sql import call_batches
 from holdfast.stores.sql.call_batches import CallBatcher
 from holdfast.stores.sql.dialect.fast_conditions import ACKNOWLEDGED_MAX
+from holdfast.stores.sql.losses.witnesses import Witnesses
 from holdfast.stores.sql.postgresql import batch_statements
+from holdfast.stores.sql.postgresql import dialect as postgres_dialect
 from holdfast.stores.sql.postgresql.fast_path import PostgresLocks
 from holdfast.stores.sql.rows.outcomes import ACKNOWLEDGED_KEPT
 from holdfast.stores.sql.runner.database import Database
@@ -129,12 +132,31 @@ async def test_held_done_and_repeated_keys_leave_the_batch_and_get_their_own_ans
     assert [type(each) is holdfast.NotAcquired for each in rest] == [False, False, True]
 
 
+@pytest.fixture
+def without_lock_timeout(monkeypatch):
+    """Let a transaction wait for a row as long as its statement may run, so that a batch which waits fails with that error."""
+    monkeypatch.setitem(postgres_dialect.TIMEOUTS, "lock_timeout", 3600)
+
+
+@pytest.fixture
+def errors(monkeypatch):
+    """Record the text of each error that rolls a transaction back."""
+    classify, seen = Database._classify_error, []
+    monkeypatch.setattr(
+        Database,
+        "_classify_error",
+        lambda it, error: seen.append(str(error)) or classify(it, error),
+    )
+    return seen
+
+
 @on_postgres
 @pytest.mark.parametrize("row", ["locked", "changed", "new"])
-async def test_key_in_an_open_transaction_delays_only_its_own_caller(hf, admin, row, monkeypatch):
+async def test_key_in_an_open_transaction_delays_only_its_own_caller(
+    without_lock_timeout, hf, admin, row, errors, batches
+):
+    """The batch skips an existing row. It cannot skip a new one, and so gives up after its own short wait."""
     if row != "new":
-        # The batch must not wait for an existing row at all.
-        monkeypatch.setattr(batch_statements, "LIMIT_LOCK_WAIT", sa.text("SET lock_timeout = 0"))
         assert await hf.acquire_lock(KEYS[3])
         await hf.release_lock(KEYS[3])
     statements = {
@@ -147,21 +169,59 @@ async def test_key_in_an_open_transaction_delays_only_its_own_caller(hf, admin, 
     blocked = calls.pop(3)
     assert all(await asyncio.gather(*calls))
     assert not blocked.done()
+    if row == "new":
+        assert "lock timeout" in errors[0]
+    else:
+        assert [each is None for each in batches[0]] == [key == KEYS[3] for key in KEYS]
     admin.rollback()
     assert await blocked
 
 
 @on_postgres
-async def test_release_of_a_locked_row_delays_only_its_own_caller(hf, admin, monkeypatch):
-    monkeypatch.setattr(batch_statements, "LIMIT_LOCK_WAIT", sa.text("SET lock_timeout = 0"))
+async def test_release_of_a_locked_row_delays_only_its_own_caller(hf, admin, batches):
     assert all(await call_together(hf.acquire_lock))
     admin.execute(sa.select(locks).where(locks.c.key == KEYS[0]).with_for_update())
     blocked, *others = (asyncio.ensure_future(hf.release_lock(key)) for key in KEYS)
     await asyncio.gather(*others)
+    assert [each is None for each in batches[1]] == [key == KEYS[0] for key in KEYS]
     assert await list_held(hf) == KEYS[:1]
     admin.rollback()
     await blocked
     assert await list_held(hf) == []
+
+
+@on_postgres
+async def test_batch_inserts_new_rows_in_the_order_of_their_keys(hf, admin):
+    """Otherwise two batches could each wait for a row of the other."""
+    admin.exec_driver_sql("""
+        CREATE TABLE inserted (number serial, key text);
+        CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO inserted (key) VALUES (NEW.key); RETURN NEW; END';
+        CREATE TRIGGER note BEFORE INSERT ON holdfast_locks FOR EACH ROW EXECUTE FUNCTION note()""")
+    admin.commit()
+    keys = ["é", "b", "Z", "😀", "a"]
+    assert all(await call_together(hf.acquire_lock, keys))
+    inserted = admin.exec_driver_sql("SELECT key FROM inserted ORDER BY number").scalars()
+    assert list(inserted) == sorted(keys)
+
+
+@on_both
+async def test_batch_keeps_its_highest_token_as_evidence_against_a_restore(hf, monkeypatch):
+    noted, note = [], Witnesses.note
+    monkeypatch.setattr(Witnesses, "note", lambda it, seen: noted.append(seen) or note(it, seen))
+    grants = await call_together(lambda key: hf.lock(key).acquire())
+    assert [each.token for each in noted] == [max(each.fence for each in grants)]
+
+
+@on_both
+async def test_client_recovers_if_an_interrupt_stops_the_sending_of_a_batch(hf, monkeypatch):
+    send, stopped = CallBatcher._send_ready_tasks, []
+    monkeypatch.setattr(requester, "TRY_SECONDS", 0.05)
+    monkeypatch.setattr(
+        CallBatcher, "_send_ready_tasks", lambda it: send(it) if stopped else stopped.append(it)
+    )
+    assert all(await call_together(hf.acquire_lock))
+    assert stopped
 
 
 @on_postgres
@@ -252,14 +312,10 @@ async def test_batches_delete_old_outcomes_and_lose_few_calls_to_that(hf, admin,
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.release) for n in (1, 2))])
 async def test_clients_that_batch_the_same_keys_exclude_each_other_and_never_deadlock(
-    url, seed, batches, monkeypatch
+    url, seed, batches, errors, monkeypatch
 ):
     """In each round, three clients ask for the same new and old keys, each in an order of its own."""
     monkeypatch.setattr(batch_statements, "LIMIT_LOCK_WAIT", sa.select(1))
-    classify, errors = Database._classify_error, []
-    monkeypatch.setattr(
-        Database, "_classify_error", lambda it, error: errors.append(error) or classify(it, error)
-    )
     draw = random.Random(seed)  # noqa: S311 - it only orders keys
     holders, fences = collections.Counter(), collections.defaultdict(list)
 
@@ -287,6 +343,6 @@ async def test_clients_that_batch_the_same_keys_exclude_each_other_and_never_dea
                 for key in draw.sample(keys, len(keys))
             ]
             assert sum(await asyncio.gather(*calls)) >= len(keys)
-    assert not [each for each in errors if "deadlock" in str(each)]
+    assert not [each for each in errors if "deadlock" in each]
     assert any(itertools.chain.from_iterable(batches))
     assert all(each == sorted(set(each)) for each in fences.values())

@@ -451,3 +451,11 @@ def test_batch_grants_no_key_on_an_outdated_snapshot(database, rival, monkeypatc
         first, second = database.transact(stop_batch).result()
     assert first is not None
     assert second is None
+
+
+@on_postgres
+def test_call_that_a_batch_leaves_out_does_not_get_the_grant_of_another(database, monkeypatch):
+    monkeypatch.setattr(postgres_fast_path, "may_respell", lambda _, texts: "é" in texts)
+    calls = [replace(REQUEST, owner="é"), replace(REQUEST, request_id=1)]
+    outcomes = database.transact(database.dialect.create_fast_path().decide_batch, calls)
+    assert [each is None for each in outcomes] == [True, False]

@@ -53,6 +53,18 @@ class _Caller(NamedTuple):
     reply: asyncio.Future[Any] | queue.SimpleQueue[Any]
 
 
+class _Turn(NamedTuple):
+    """A batch of blocking calls, which holds the lock `running` until it ends. Only the store's threads wait for it."""
+
+    running: threading.Lock
+    overdue_at: float
+
+    def wait(self) -> None:
+        """Wait until the batch has ended or is overdue."""
+        if self.running.acquire(timeout=max(0.0, self.overdue_at - boot_seconds())):
+            self.running.release()
+
+
 class CallBatcher:
     """Runs the calls of one client in batches on `threads`. Each call must be one for which `fast_path.can_batch` is true.
 
@@ -73,9 +85,7 @@ class CallBatcher:
         self._ready_tasks: list[_Caller] = []
         self._ready_threads: deque[_Caller] = deque()
         self._has_asked_for_thread = False
-        self._turn = threading.Lock()
-        """Held by the store's thread that runs a batch of blocking calls. Only those threads wait for it."""
-        self._turn_began_at = -math.inf
+        self._latest_turn = _Turn(threading.Lock(), -math.inf)
 
     @property
     def has_ready_threads(self) -> bool:
@@ -89,7 +99,8 @@ class CallBatcher:
         self._threads.require_open()
         self._threads.add_thread()
         loop = asyncio.get_running_loop()
-        if not self._ready_tasks:
+        # A caller that has given up in the list shows that a signal handler's exception has stopped the earlier callback.
+        if not self._ready_tasks or _is_cancelled(self._ready_tasks[0]):
             loop.call_soon(self._send_ready_tasks)
         reply = loop.create_future()
         self._ready_tasks.append(_Caller(call, reply))
@@ -118,14 +129,11 @@ class CallBatcher:
     # -- on a thread of the store
 
     def _serve_ready_threads(self) -> None:
-        seconds = self._turn_began_at + GATHERING_SECONDS - boot_seconds()
-        has_turn = self._turn.acquire(timeout=max(0.0, seconds))
-        try:
-            self._turn_began_at = boot_seconds()
+        self._latest_turn.wait()
+        running = threading.Lock()
+        with running:
+            self._latest_turn = _Turn(running, boot_seconds() + GATHERING_SECONDS)
             self._serve(self._take_ready_threads())
-        finally:
-            if has_turn:
-                self._turn.release()
 
     def _take_ready_threads(self) -> list[_Caller]:
         self._has_asked_for_thread = False  # first, so that a call which is missed below asks again

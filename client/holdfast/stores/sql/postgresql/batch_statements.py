@@ -20,7 +20,7 @@ from holdfast.stores.sql.postgresql.fast_statements import LAST_HOLD, PARAMETERS
 from holdfast.stores.sql.schema.lookups import has_row, look_up
 from holdfast.stores.sql.schema.tables import inline, locks
 
-LOCK_WAIT_MS: Final = 50
+LOCK_WAIT_MS: Final = 100
 """How long a batch waits for another transaction. That is enough for a commit, but not for a frozen client."""
 
 _PLACE: Final[Any] = sa.literal_column(f"{locks.name}.ctid")

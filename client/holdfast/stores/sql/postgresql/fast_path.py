@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.connections.pipeline import BatchRunner, Rows
     from holdfast.stores.sql.dialect.fast_path import BatchCall
 
-HOLDS_REMEMBERED_MAX: Final = 1_000
+HOLDS_REMEMBERED_MAX: Final = 10_000
 """The most holds that a client remembers. The general transaction releases the others."""
 
 _FREED: Final = Freed()  # a hold is released here only if nobody waits for its key
@@ -107,7 +107,7 @@ class PostgresLocks(UncontendedLocks):
             if isinstance(call, Release):
                 self._rows_by_token.pop(call.token, None)
                 outcomes.append(_FREED if call.token in released else None)
-            elif call.keys[0] in holds:
+            elif call.keys[0] in holds and requests[call.keys[0]] is call:
                 outcomes.append(self._accept_grant(call, holds.pop(call.keys[0])))
             else:
                 outcomes.append(None)
