@@ -91,6 +91,10 @@ NO_PIPELINE: Final = {
 }
 POSTGRES_PATH: Final = "holdfast.stores.sql.postgresql.fast_path"
 SQLITE_PATH: Final = "holdfast.stores.sql.sqlite.fast_path"
+MYSQL_PATH: Final = "holdfast.stores.sql.mysql.fast_path"
+NO_SQL_BATCHES: Final = {
+    "holdfast.stores.sql.first_tries.FirstTries._suits_batch": "lambda *_: False"
+}
 FAST_PATHS: Final = {
     "client": {"holdfast.connection.requester.Requester.send_on_fast_path": "lambda *_: None"},
     "direct-stream": {"holdfast.blocking.thread_streams.STREAMS_MAX": "0"},
@@ -106,9 +110,19 @@ FAST_PATHS: Final = {
     "postgres-uncontended": {f"{POSTGRES_PATH}.is_plain_request": "lambda _: False"},
     "postgres-caller": {f"{POSTGRES_PATH}.PostgresLocks.is_decided_by_server": "False"},
     "sqlite-uncontended": {f"{SQLITE_PATH}.is_plain_request": "lambda _: False"},
+    "mysql-uncontended": {f"{MYSQL_PATH}.is_plain_request": "lambda _: False"},
+    "postgres-batches": NO_SQL_BATCHES,
+    "sqlite-batches": NO_SQL_BATCHES,
+    "store-first-try": {"holdfast.stores.transport.StoreTransport.try_entry": "None"},
+    "postgres-attempts": {
+        "holdfast.stores.sql.postgresql.fast_attempts.PostgresAttempts.find_step": "lambda *_: None"
+    },
     "sqlite-wakeups": {"holdfast.stores.sql.sqlite.wake_sockets.IS_SUPPORTED": "False"},
     "redis-direct": {"holdfast.blocking.driver.can_call_directly": "lambda: False"},
     "redis-batches": {"holdfast.stores.redis.store.BATCHED_SCRIPTS": "()"},
+    "duplicates": {
+        "holdfast_coordinator.node.duplicates.DuplicateResponder.try_take": "lambda *_: False"
+    },
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
 }
 """For each fast path, the names to replace to switch it off, and the source of each replacement."""
@@ -440,6 +454,11 @@ async def measure_fast_paths(run: Run) -> None:
         ("postgres-uncontended", "store", postgres, PROCESSES_8),
         ("postgres-caller", "store", postgres, PROCESSES_8),
         ("sqlite-uncontended", "store", sqlite, SHAPES["single"]),
+        ("mysql-uncontended", "store", mysql, PROCESSES_8),
+        ("postgres-batches", "holdfast", postgres, TASKS_64),
+        ("sqlite-batches", "holdfast", sqlite, THREADS_16),
+        ("store-first-try", "holdfast", postgres, TASKS_64),
+        ("postgres-attempts", "holdfast-payment", postgres, PROCESSES_16),
         ("sqlite-wakeups", "store-hot", sqlite, ONE_KEY),
         ("redis-direct", "store", redis, PROCESSES_8),
         ("redis-batches", "holdfast", redis, TASKS_64),
@@ -454,6 +473,13 @@ async def measure_fast_paths(run: Run) -> None:
         # A gain that is close to the 10 % that a fast path needs takes more rounds to measure.
         is_close = name in ("short-frames", "sqlite-uncontended")
         await run.compare(name, contenders, *((31, 1.5) if is_close else (9, 1)))
+    if "duplicates" in chosen:
+        logging = await run.start_holdfast(environment=switch_off("duplicates", run.directory))
+        contenders = {
+            state: connect("holdfast-duplicate", server, SHAPES["single"])
+            for state, server in (("on", fast), ("off", logging))
+        }
+        await run.compare("duplicates", contenders, 9, 1)
     if "http" in chosen:
         general = await run.start_holdfast(environment=switch_off("http", run.directory))
         await run.compare("http", {"on": connect_wrk(fast), "off": connect_wrk(general)}, 9, 1)

@@ -60,9 +60,15 @@ FAST_PATH_ROWS: Final = {
     "postgres-uncontended": ("uncontended transaction on PostgreSQL", "8 processes"),
     "postgres-caller": ("the same, sent by the calling thread", "8 processes"),
     "sqlite-uncontended": ("uncontended transaction on SQLite", "1 process"),
+    "mysql-uncontended": ("uncontended transaction on MySQL", "8 processes"),
+    "postgres-batches": ("batches on PostgreSQL", "64 tasks"),
+    "sqlite-batches": ("batches on SQLite", "16 threads"),
+    "store-first-try": ("first try on a store, in an asynchronous client", "PostgreSQL, 64 tasks"),
+    "postgres-attempts": ("uncontended attempt on PostgreSQL", "`payment`, 16 processes"),
     "sqlite-wakeups": ("wake-up on SQLite", "8 processes on one key"),
     "redis-direct": ("direct call to Redis", "8 processes"),
     "redis-batches": ("batches on Redis", "64 tasks"),
+    "duplicates": ("duplicate without a log entry", "`payment`, 1 process"),
     "http": ("plain HTTP handler", "wrk, 64 connections"),
 }
 """The label and the load of each fast path. The page defines the terms."""
