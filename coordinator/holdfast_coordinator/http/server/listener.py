@@ -115,15 +115,18 @@ class ConnectionListener:
             self._start_accepting(each)
 
     def close(self) -> None:
-        """Stop accepting connections and cancel TLS handshakes, leaving established connections open; safe to call twice."""
+        """Stop accepting connections and end those that are being set up, leaving established ones open; safe to call twice."""
         loop = asyncio.get_running_loop()
         self._is_closed = True
         while self._sockets:
             listening = self._sockets.pop()
             loop.remove_reader(listening)
             listening.close()
-        for task in self._tasks:
-            loop.call_soon(task.cancel)  # the task must start first, to own its socket
+        # A setup without TLS ends by itself. If it were cancelled, uvloop would close its transport without telling the protocol,
+        # which may have read a request already.
+        if self._certificate is not None:
+            for task in self._tasks:
+                loop.call_soon(task.cancel)  # the task must start first, to own its socket
 
     def serve_connection(self, raw: socket.socket, address: Any) -> None:
         """Serve a connection accepted from one of `sockets`, or reset it if it exceeds a limit or the listener is closed."""
@@ -224,6 +227,8 @@ class ConnectionListener:
             self._limiter.on_dropped(REASON_TLS_FAILED)
             return None
         else:
+            if self._is_closed:
+                transport.abort()
             return transport
         finally:
             if not connection.was_established:

@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from unittest.mock import Mock
 
+import pytest
+
+from holdfast_coordinator.http.server.connection_limits import SlotHoldingProtocol
 from holdfast_coordinator.http.server.handshake_scheduler import HandshakeScheduler
 from holdfast_coordinator.http.server.listener import ConnectionListener
 from holdfast_coordinator.local_cluster import find_free_ports
+from kit.waiting import until
 
 
 async def test_host_with_a_repeated_address_gets_one_socket():
@@ -18,3 +24,27 @@ async def test_host_with_a_repeated_address_gets_one_socket():
         assert [each.getsockname() for each in listener.sockets] == [("127.0.0.1", port)]
     finally:
         listener.close()
+
+
+@pytest.mark.parametrize("iterations", range(4))
+async def test_connection_that_is_being_set_up_at_the_close_learns_of_its_end(iterations):
+    """Otherwise the response to its first request is written to a dead transport, which stops the node's engine."""
+    transports, lost = [], []
+
+    class Connection(SlotHoldingProtocol):
+        def connection_made(self, transport):
+            self.was_established = True
+            transports.append(transport)
+
+        def connection_lost(self, exc):
+            lost.append(self)
+
+    listener = ConnectionListener(Mock(), Connection, None, HandshakeScheduler())
+    accepted, client = socket.socketpair()
+    with client:
+        listener.serve_connection(accepted, ("127.0.0.1", 1))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        listener.close()
+        await until(lambda: transports)
+    await until(lambda: lost)
