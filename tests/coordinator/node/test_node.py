@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import random
 from typing import Any
+from unittest.mock import Mock
 
 import msgpack
 import pytest
 
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import (
     Acquire,
@@ -29,7 +31,7 @@ from holdfast.table.outcomes import (
     SessionOpened,
     Withdrawn,
 )
-from holdfast_coordinator.node import batcher, node
+from holdfast_coordinator.node import batcher, duplicates, node
 from holdfast_coordinator.node.batcher import ENTRY_BYTES_MAX
 from holdfast_coordinator.node.duplicates import CONFIRMATION_MS_MAX
 from holdfast_coordinator.node.load_shedding import IN_FLIGHT_INITIAL
@@ -43,6 +45,7 @@ from holdfast_coordinator.node.submissions import (
 from holdfast_coordinator.node.types import AdminRefused, MovedMember, Unknown
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.record_store.database import StoreDamaged
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 
 SESSION = "s" * 32
@@ -781,3 +784,25 @@ async def test_unconfirmed_duplicate_goes_to_the_log_and_sees_that_its_key_was_r
     confirm()
     await cluster.settle()
     assert isinstance(future.result(), Granted)
+
+
+async def test_duplicate_goes_to_the_log_while_a_node_may_not_know_confirmations(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(duplicates, "FIRST_TRIES_LEVEL", HIGHEST_LEVEL + 1)
+    future, reads = await send_duplicate(cluster)
+    assert (future.result().code, reads) == ("already_done", [])
+
+
+async def test_duplicate_whose_record_is_unreadable_is_not_answered_from_the_table(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(duplicates, "find_refusal", Mock(side_effect=StoreDamaged))
+    future, reads = await send_duplicate(cluster)
+    assert (future.done(), reads) == (True, [])
+
+
+async def test_stopping_node_answers_its_unconfirmed_duplicates(cluster: Cluster) -> None:
+    future, _ = await send_duplicate(cluster)
+    await cluster.nodes["n1"].stop()
+    assert isinstance(future.result(), Unknown)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import msgpack
 import pytest
@@ -12,6 +12,8 @@ from raft_schedules import append
 
 from holdfast_coordinator.raft.core import confirmation, messages
 from holdfast_coordinator.raft.core.messages import Ack, TermNotice
+from holdfast_coordinator.raft.membership.new_directories import NewDirectories
+from holdfast_coordinator.raft.ports import UNFINISHED
 
 
 def acknowledge(node, *peers, term=1):
@@ -54,6 +56,30 @@ def test_read_of_a_deposed_leader_is_never_confirmed():
 @pytest.mark.parametrize("create", [follower, leader])
 def test_follower_and_leader_without_a_commit_of_its_term_confirm_nothing(create):
     assert not create().kernel.confirm_read(Mock())
+
+
+def test_leader_confirms_nothing_until_it_has_applied_its_commits():
+    """A follower may have applied them, and answered its callers."""
+    node = established_leader()
+    node.host.queue.append(b"entry")
+    node.after(0)
+    acknowledge(node, "n2")
+    with patch.object(node.host, "apply", return_value=UNFINISHED):
+        node.after(0)
+    assert not node.kernel.confirm_read(Mock())
+    node.after(0)
+    assert node.kernel.confirm_read(Mock())
+
+
+def test_peer_whose_directory_is_not_admitted_confirms_nothing():
+    node, confirmed = established_leader(), Mock()
+    assert node.kernel.confirm_read(confirmed)
+    node.after(0)
+    with patch.object(NewDirectories, "can_count_ack", return_value=False):
+        acknowledge(node, "n2")
+    assert not confirmed.called
+    acknowledge(node, "n3")
+    assert confirmed.called
 
 
 def test_sole_voter_confirms_at_once():
