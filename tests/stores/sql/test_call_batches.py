@@ -17,7 +17,6 @@ from holdfast.connection import requester
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.runtime import threads
 from holdfast.stores import direct_calls
-from holdfast.stores.sql import call_batches
 from holdfast.stores.sql.call_batches import CallBatcher
 from holdfast.stores.sql.dialect.fast_conditions import ACKNOWLEDGED_MAX
 from holdfast.stores.sql.losses.witnesses import Witnesses
@@ -101,7 +100,8 @@ def test_threads_that_arrive_during_a_transaction_share_the_next_one(url, batche
     with holdfast.connect_sync(url, **PATIENT) as hf, ThreadPoolExecutor(1 + len(KEYS)) as callers:
         for number in range(8):  # starts the store's threads
             assert hf.acquire_lock(f"warm/{number}")
-        monkeypatch.setattr(call_batches, "GATHERING_SECONDS", 60.0)
+        for fast_path in (PostgresLocks, SqliteLocks):
+            monkeypatch.setattr(fast_path, "gathering_seconds", 60.0)
         monkeypatch.setattr(CallBatcher, "_serve_alone", serve_late)
         first = callers.submit(hf.acquire_lock, "first")
         assert running.wait(60)

@@ -1,7 +1,7 @@
 """Batches: the plain acquires and releases that one client has ready share one transaction, and so one round trip and one sync.
 
     tasks     the calls of one iteration of the event loop form a batch
-    threads   the calls that arrive while a batch runs form the next one, which begins after `GATHERING_SECONDS` at the latest
+    threads   the calls that arrive while a batch runs form the next one, which begins after `gathering_seconds` at the latest
 
 A lone call never waits for company, so batches grow only with the load. A batch of one runs the transaction of a lone call.
 
@@ -44,13 +44,15 @@ if TYPE_CHECKING:
 
 BATCH_CALLS_MAX: Final = 32
 """The most calls in one transaction. More would save the server little, and it could not work while the client does."""
-GATHERING_SECONDS: Final = 0.002
-"""How long after its start a running batch of threads holds back the next one. A slow server then gets both at once."""
 
 
 class _Caller(NamedTuple):
     call: BatchCall
     reply: asyncio.Future[Any] | queue.SimpleQueue[Any]
+
+
+type _AddLate = Callable[[list[_Caller]], None]
+"""A function that adds the calls which have become ready since a batch was formed."""
 
 
 class _Turn(NamedTuple):
@@ -132,31 +134,32 @@ class CallBatcher:
         self._latest_turn.wait()
         running = threading.Lock()
         with running:
-            self._latest_turn = _Turn(running, boot_seconds() + GATHERING_SECONDS)
-            self._serve(self._take_ready_threads())
+            self._latest_turn = _Turn(running, boot_seconds() + self._fast_path.gathering_seconds)
+            self._has_asked_for_thread = False  # first, so that a call which is missed asks again
+            callers: list[_Caller] = []
+            self._add_ready_threads(callers)
+            self._serve(callers, self._add_ready_threads)
 
-    def _take_ready_threads(self) -> list[_Caller]:
-        self._has_asked_for_thread = False  # first, so that a call which is missed below asks again
-        callers: list[_Caller] = []
+    def _add_ready_threads(self, callers: list[_Caller]) -> None:
         with suppress(IndexError):
             while len(callers) < BATCH_CALLS_MAX:
                 callers.append(self._ready_threads.popleft())
             self._threads.run_soon(self._serve_ready_threads)
-        return callers
 
-    def _serve(self, callers: Sequence[_Caller]) -> None:
+    def _serve(self, callers: Sequence[_Caller], add_late: _AddLate = lambda _: None) -> None:
         callers = [each for each in callers if not _is_cancelled(each)]
         if len(callers) == 1:
             self._serve_alone(callers[0], is_declined=False)
         elif callers:
-            self._serve_together(callers)
+            self._serve_together(callers, add_late)
 
-    def _serve_together(self, callers: Sequence[_Caller]) -> None:
-        calls = [each.call for each in callers]
+    def _serve_together(self, callers: list[_Caller], add_late: _AddLate) -> None:
+        def decide_batch(connection: Connection) -> list[Granted | Freed | None]:
+            add_late(callers)  # beginning the transaction has taken a while
+            return self._fast_path.decide_batch(connection, [each.call for each in callers])
+
         try:
-            outcomes = self._database.transact(
-                self._fast_path.decide_batch, calls, keeps_connection=True
-            )
+            outcomes = self._database.transact(decide_batch, keeps_connection=True)
             self._follow_commit(outcomes)
         except NotSent, Refusal, Unsuitable:
             for each in callers:

@@ -35,6 +35,8 @@ class UncontendedLocks:
 
     is_decided_by_server: ClassVar[bool] = False
     """Whether each call is one batch for `run`. A blocking caller's own thread may then make it."""
+    gathering_seconds: ClassVar[float] = 0.002
+    """How long after its start a running batch of threads holds back the next one. A slow server then gets both at once."""
 
     def can_acquire(self, request: StoreAcquireRequest) -> bool:
         """Return whether `acquire` knows this kind of request."""

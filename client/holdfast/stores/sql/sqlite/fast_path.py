@@ -72,6 +72,8 @@ _WRITE_HOLD: Final = add_conflict_clause(
 class SqliteLocks(UncontendedLocks):
     """Grants the uncontended locks of one client on SQLite. The general release is a single statement already."""
 
+    gathering_seconds = 0.1  # the next batch would only wait for the file
+
     def __init__(self, release_plain_hold: Callable[[Connection, str, int], list[str]]) -> None:
         self._release_plain_hold = release_plain_hold
 
