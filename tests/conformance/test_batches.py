@@ -16,7 +16,7 @@ CALLS = 60
 
 @pytest.fixture(autouse=True)
 def small_capacity(monkeypatch):
-    for name in ("TABLE_CAPACITY", "HTTP_CAPACITY", "REDIS_CAPACITY", "SQL_CAPACITY"):
+    for name in (f"{each}_CAPACITY" for each in ("TABLE", "HTTP", "REDIS", "SQL", "POSTGRES")):
         monkeypatch.setattr(admission, name, getattr(admission, name)._replace(places=4, seats=10))
 
 

@@ -37,9 +37,9 @@ The constants of `Capacity` give the numbers of permits, and docs/reference/clie
 As many turns run at a time as there are places, and at most half of them are long. A waiter gets its first turn within two
 seconds, plus the store's response time and the first delay below. Later turns come in order of arrival.
 
-    a delay of 1 s                      for each so many keys                     stream   HTTP   Redis, SQL
-    before the first turn               that are ahead, and have had no turn      112      56     14
-    at most, in a round of later turns  that have no seat                         128      64     16
+    a delay of 1 s                      for each so many keys                     stream   HTTP   Redis, PostgreSQL   other SQL
+    before the first turn               that are ahead, and have had no turn      112      56     28                  14
+    at most, in a round of later turns  that have no seat                         128      64     32                  16
 
 While new waiters keep arriving, a round can take eight times as long. The retries for crowded keys are at most 64 a second in all.
 
@@ -90,10 +90,12 @@ TABLE_CAPACITY: Final = Capacity(places=256, seats=6000, holders=4000)
 """For a cluster's stream, and for memory. It stays within a node's window for one stream."""
 HTTP_CAPACITY: Final = Capacity(places=128, seats=400, holders=200)
 """For a cluster over plain HTTP, where each acquire takes one of 1,000 connections."""
-REDIS_CAPACITY: Final = Capacity(places=32, seats=3000, holders=32, detects_deadlocks=False)
-"""For Redis. It leaves a connection for renewals."""
+REDIS_CAPACITY: Final = Capacity(places=64, seats=3000, holders=32, detects_deadlocks=False)
+"""For Redis. The places fill two batches, so that the server works on one while the client handles the other."""
 SQL_CAPACITY: Final = Capacity(places=32, seats=1200, holders=32, detects_deadlocks=False)
 """For SQL, where a waiter costs a transaction every 10 s."""
+POSTGRES_CAPACITY: Final = SQL_CAPACITY._replace(places=64)
+"""For PostgreSQL without a limit of connections. As on Redis, the places fill two batches."""
 PLACES_PER_SQL_CONNECTION: Final = 4
 
 

@@ -93,7 +93,7 @@ async def test_calls_beside_a_running_one_share_round_trips_and_get_their_own_gr
     client, admin, batch_sizes, monkeypatch
 ):
     monkeypatch.setattr(redis_store, "CALLS_FOR_BATCH_MIN", 2)
-    keys = string.ascii_lowercase[: 1 + SCRIPTS_PER_BATCH_MAX + 3]
+    keys = string.ascii_letters[: 1 + SCRIPTS_PER_BATCH_MAX + 3]
     grants = await asyncio.gather(*(acquire(client, key) for key in keys))
     assert sorted(batch_sizes) == [1, 3, SCRIPTS_PER_BATCH_MAX]
     for key, grant in zip(keys, grants, strict=True):
@@ -233,3 +233,22 @@ class TestOneBatch:
             assert len({each["token"] for each in await acquire_all(client)}) == len(KEYS)
         finally:
             loop.set_task_factory(factory)
+
+
+async def test_renewal_gets_a_connection_while_calls_hang_on_all_of_theirs(client, monkeypatch):
+    run, hanging, resume = redis_store.RedisStore._check_rights_and_eval, [], asyncio.Event()
+
+    async def hang_in_reads(store, script, *arguments):
+        if script == "read":
+            hanging.append(script)
+            await resume.wait()
+        return await run(store, script, *arguments)
+
+    monkeypatch.setattr(redis_store.RedisStore, "_check_rights_and_eval", hang_in_reads)
+    store = client._transport._store
+    reads = asyncio.gather(*(store.read_lock("a") for _ in range(redis_store.CONNECTIONS_MAX)))
+    await until(lambda: len(hanging) >= redis_store.CONNECTIONS_MAX - redis_store.LEASE_CONNECTIONS)
+    async with asyncio.timeout(PATIENCE_SECONDS):
+        assert (await store.renew_session(SESSION)).remaining_ms > 0
+    resume.set()
+    await reads

@@ -29,7 +29,7 @@ from holdfast.stores.redis.connections import CommandRejected, classify_script_e
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-SCRIPTS_PER_BATCH_MAX: Final = 16
+SCRIPTS_PER_BATCH_MAX: Final = 32
 """Half of a client's places, so that Redis runs one batch while the client handles the responses to the other."""
 
 type Outcome = dict[str, Any] | Exception | None
