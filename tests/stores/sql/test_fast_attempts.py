@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -22,7 +24,7 @@ from holdfast.stores.sql.calls import acquires, endings, forcing, reads, session
 from holdfast.stores.sql.losses.markers import CHECKED_PAUSE, MARKER_ROW, is_reserved_row
 from holdfast.stores.sql.postgresql import payloads
 from holdfast.stores.sql.postgresql.pipeline import LibpqPipeline
-from holdfast.stores.sql.rows import generations, periods
+from holdfast.stores.sql.rows import generations, key_rows, periods
 from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema.tables import numbers, records, requests
 from holdfast.stores.transport import convert_acquire
@@ -306,6 +308,43 @@ def test_mark_and_completion_equal_the_general_transactions_or_decline(database,
         "none",
         "marked",
     }
+
+
+def race_with_write(database, step, change):
+    """Lock the key after the look of `step`, commit `change` once the write waits for it, and return the outcome of `step`."""
+
+    def run(connection, statements, values):
+        if statements[0] is payloads.STAGE:
+            return run_without_commit(connection, statements, values)
+        return database.transact(hold_open, connection, statements, values).result()
+
+    def hold_open(rival, *write):
+        key_rows.create_and_lock_rows(rival, [KEY])
+        assert rival.scalar(histories.COUNT_BLOCKED) == 0  # this also sends the queued statements
+        waiting = thread.submit(run_without_commit, *write)
+        block_until(lambda: rival.scalar(histories.COUNT_BLOCKED))
+        change(rival)
+        return waiting
+
+    with ThreadPoolExecutor(1) as thread:
+        return database.transact(step, run)
+
+
+@pytest.mark.parametrize(
+    ("name", "rival"),
+    [
+        *itertools.product(["mark", "completion"], ["forced", "taken over", "resolved"]),
+        ("mark", "marked"),
+        ("completion", "awaited"),
+    ],
+)
+def test_write_declines_after_it_has_waited_for_a_transaction_that_its_snapshot_lacks(
+    database, granted, name, rival
+):
+    mark, completion = begin_attempt(database, granted, PAYMENT)
+    operation = mark if name == "mark" else completion
+    step = database.dialect.create_fast_attempts(granted).find_step(operation)
+    assert race_with_write(database, step, list_hold_changes(mark, completion)[rival]) is None
 
 
 def test_completion_keeps_the_digest_of_an_inherited_doubt_whose_payloads_a_mark_lacks(
