@@ -87,6 +87,9 @@ def _print_result(result: Result) -> None:
     lines = [
         f"{result.plan}: {result.verdict}; client {result.version}, {result.holds} holds, pause {pause}"
     ]
+    if result.fast_steps:
+        counts = ", ".join(f"{count} {name}" for name, count in sorted(result.fast_steps.items()))
+        lines.append(f"from the fast path for attempts: {counts}")
     lines += result.doubts
     for kind, count in Counter(each.partition(":")[0] for each in result.violations).items():
         first = next(each for each in result.violations if each.startswith(kind))

@@ -59,6 +59,9 @@ def test_holders_keep_their_locks_through_a_promotion(tmp_path):
 def test_first_seeds_are_valid(tmp_path, store):
     results = run_until_conclusive([plans.draw_plan(store, seed) for seed in range(3)], tmp_path)
     assert [(each.doubts, each.violations) for each in results] == [([], [])] * 3
+    if store == "postgresql":  # a renewal can keep a step of one run from the fast path
+        reached = {step for each in results for step in each.fast_steps}
+        assert reached >= {"Granted", "Marked", "Completed"}
 
 
 @pytest.mark.release

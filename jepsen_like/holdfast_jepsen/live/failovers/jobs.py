@@ -1,7 +1,7 @@
 """What a run and its worker processes tell each other, as lines of JSON.
 
 The run sends the name of a stage that it has reached, and the jobs that begin with it. Those begin together, so that their calls
-form batches. A worker sends each new state of a `Call`.
+form batches. A worker sends each new state of a `Call`, and each step of the fast path for attempts.
 """
 
 from __future__ import annotations

@@ -26,12 +26,16 @@ LONG_TTLS_SECONDS: Final = (25.0, 45.0)
 """The long leases. A third of the longer one exceeds the shortest pause, so its holder must renew more often than that."""
 HOLDER_WAIT_SECONDS: Final = 60.0
 BATCH_HOLDERS: Final = 3
+WARM_UP_CALLS: Final = 8
+"""A client makes no direct call until all threads of its SQL store run, and each earlier call starts one of them."""
 NEWCOMER_WAITS_SECONDS: Final = (0.0, 2.0)
 
 BLOCKING: Final = "blocking"
 ASYNC: Final = "async"
 VICTIM: Final = "victim"
 """The worker that is frozen or killed. It has the default lease, because the pause need not outlast a longer one."""
+LONE: Final = "lone"
+"""The blocking worker whose later calls do not overlap, so that they take PostgreSQL's fast path for attempts."""
 RUNNING: Final = "running"
 """The newcomer that has used the store before the failover."""
 FREE_KEY: Final = "free"
@@ -112,7 +116,7 @@ def draw_workers(plan: Plan, jobs: Sequence[Job]) -> dict[str, WorkerSettings]:
     patient = rng.choice((BLOCKING, ASYNC))
     return {
         name: WorkerSettings(
-            is_blocking=name == BLOCKING or (name != ASYNC and rng.chance(0.5)),
+            is_blocking=name in (BLOCKING, LONE) or (name != ASYNC and rng.chance(0.5)),
             ttl=plan.longest_ttl if name == patient else DEFAULT_TTL_SECONDS,
         )
         for name in sorted({job.worker for job in jobs})
@@ -151,6 +155,19 @@ def _draw_holders(plan: Plan, rng: Rng) -> Iterator[Job]:
         for number in range(BATCH_HOLDERS):
             keys = (f"batch/{worker}/{number}",)
             yield Job(worker, "lock", keys, "lagging", "released", HOLDER_WAIT_SECONDS)
+    if plan.store == "postgresql":
+        yield from _list_lone_holders()
+
+
+def _list_lone_holders() -> Iterator[Job]:
+    """Yield attempts of which the replica lacks the result, nothing, the grant, and every step."""
+    for _ in range(WARM_UP_CALLS):
+        yield Job(LONE, "reader", ("lone/warm-up",), "start", "released", HOLDER_WAIT_SECONDS)
+    yield Job(LONE, "payment", ("lone/finishes",), "start", "lost", HOLDER_WAIT_SECONDS)
+    yield Job(LONE, "once", ("lone/leaves",), "held", "failover-1", HOLDER_WAIT_SECONDS)
+    yield Job(LONE, "payment", ("lone/stays",), "lagging", "released", HOLDER_WAIT_SECONDS)
+    # An idle client has no connection to lend, so only a mark that follows its grant at once takes the path.
+    yield Job(LONE, "payment", ("lone/brief",), "lost", "lost", HOLDER_WAIT_SECONDS)
 
 
 def _draw_holders_of(

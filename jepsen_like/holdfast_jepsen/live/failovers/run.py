@@ -23,6 +23,7 @@ import os
 import signal
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
@@ -66,6 +67,7 @@ class Result:
 
     Attributes:
         pause_seconds: The time from the last failover to the first grant of a free key, if there was one.
+        fast_steps: How many steps PostgreSQL's fast path for attempts has decided, by the type of their outcome.
         doubts: The reasons why the run is inconclusive, even if it has violations.
     """
 
@@ -73,6 +75,7 @@ class Result:
     version: str = "unknown"
     holds: int = 0
     pause_seconds: float | None = None
+    fast_steps: dict[str, int] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
     doubts: list[str] = field(default_factory=list)
 
@@ -91,6 +94,7 @@ class Worker:
         self._killed_at: float | None = None
         self._calls: dict[int, Call] = {}
         self._reading = asyncio.create_task(self._read())
+        self.fast_steps = Counter[str]()
         self.version = ""
         """The version of the worker's client, once the worker is ready."""
 
@@ -136,6 +140,8 @@ class Worker:
             report = json.loads(line)
             if "version" in report:
                 self.version = report["version"]
+            elif "fast_step" in report:
+                self.fast_steps[report["fast_step"]] += 1
             else:
                 self._calls[report["number"]] = _parse_call(report["call"])
 
@@ -187,6 +193,8 @@ class FailoverRun:
                 result.violations.append(f"failed worker: {name} ended with {code}; see {name}.log")
                 result.doubts.clear()  # the failure is certain, and explains them
         result.holds = sum(call.hold is not None for call in self._list_calls())
+        fast_steps = (each.fast_steps for each in self._workers.values())
+        result.fast_steps = dict(sum(fast_steps, Counter[str]()))
         self._write_files()
         return result
 

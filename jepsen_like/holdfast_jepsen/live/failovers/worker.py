@@ -1,6 +1,6 @@
 """A worker process of a run: it makes the calls of its jobs with one client, and reports each call on standard output.
 
-It uses only the public API, so that it also runs on the client of an earlier release. It ends when it is killed, or when its
+Its calls use only the public API, so that it also runs on the client of an earlier release. It ends when it is killed, or when its
 standard input is closed.
 """
 
@@ -18,7 +18,9 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
+from unittest import mock
 
 import holdfast
 from holdfast_jepsen.checker.lost_grants import HANDLERS, PERMITS, Call, Hold
@@ -48,6 +50,24 @@ _call_numbers: Final = itertools.count()
 def _report(**message: object) -> None:
     with _output_lock:
         print(json.dumps(message), flush=True)
+
+
+def _report_fast_steps() -> None:
+    """Report each step that PostgreSQL's fast path for attempts decides from now on, because a response does not show its path."""
+    try:
+        from holdfast.stores.sql.postgresql import fast_attempts
+    except ImportError:  # the client of 0.8.0
+        return
+
+    def run_and_report(step: Callable[..., object], *arguments: object) -> object:
+        outcome = step(*arguments)
+        if outcome is not None:
+            _report(fast_step=type(outcome).__name__)
+        return outcome
+
+    for name in ("_acquire", "_mark", "_complete"):
+        reporting = partial(run_and_report, getattr(fast_attempts, name))
+        mock.patch.object(fast_attempts, name, reporting).start()
 
 
 class RecordedCall:
@@ -195,6 +215,8 @@ async def _do_job(caller: Caller, job: Job, reached: set[Stage], rng: Rng) -> No
 
 async def _serve(options: argparse.Namespace) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS_MAX))
+    if options.url.startswith("postgresql"):
+        _report_fast_steps()
     connect = holdfast.connect_sync if options.blocking else holdfast.connect
     client = connect(options.url, ttl=options.ttl)  # it connects only at its first call
     reached: set[Stage] = set()
