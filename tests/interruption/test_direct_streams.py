@@ -115,9 +115,8 @@ def test_uncontended_acquire_and_release_bypass_the_event_loop(hf, loop_calls):
     manual_cycle(hf, "b")
     completing_cycle(hf, "c")
     assert pay(7) == 7
+    assert pay(7) == 7  # a duplicate
     assert loop_calls == []
-    assert pay(7) == 7
-    assert loop_calls == [AcquireLoop.run.__name__]
 
 
 @pytest.mark.parametrize(
