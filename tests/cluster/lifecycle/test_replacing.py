@@ -59,8 +59,14 @@ async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(
         await cluster.start_without_waiting("n3")
         status, said = await replacing
         assert (status, "n3 has caught up" in said) == (0, True), said
-        status, said = await holdfast_command(*command)
-        assert (status, "nothing to do" in said) == (0, True), said
+
+        async def has_nothing_to_do():
+            status, said = await holdfast_command(*command)
+            assert status == 0, said
+            return "nothing to do" in said
+
+        # n3 is ready once it follows the leader. The other follower may connect to it a moment later.
+        await until(has_nothing_to_do)
 
         await cluster.kill("n1")
         before = len(tokens)
