@@ -90,7 +90,7 @@ def send_commit(connection: Connection) -> DBAPIError | None:
 
 
 def may_be_closed(connection: Connection) -> bool:
-    """Return whether PostgreSQL seems to have closed an idle connection, so that the outcome of a commit would be unknown."""
+    """Return whether the server seems to have closed an idle connection, so that the outcome of a commit would be unknown."""
     pipeline = cast("BatchPipeline | None", get_pipeline(connection))
     return pipeline is not None and pipeline.may_be_closed()
 

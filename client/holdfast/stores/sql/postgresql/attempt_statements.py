@@ -23,6 +23,7 @@ from holdfast.stores.sql.dialect.base import IDLE_TIMEOUT_SECONDS
 from holdfast.stores.sql.dialect.fast_conditions import KEY, REQUEST, SESSION
 from holdfast.stores.sql.losses.markers import STORED_PERIODS
 from holdfast.stores.sql.postgresql import fast_statements, payloads
+from holdfast.stores.sql.postgresql.fast_statements import TOKEN, VERSION
 from holdfast.stores.sql.rows.once_rows import SELECT_BY_TOKEN
 from holdfast.stores.sql.schema.lookups import has_row, select_by_index, select_newest, unindexed
 from holdfast.stores.sql.schema.statements import (
@@ -44,9 +45,6 @@ from holdfast.stores.sql.schema.tables import (
     sessions,
 )
 from holdfast.wire import MS_PER_SECOND
-
-_TOKEN: Final = sa.bindparam("a_token", type_=sa.BigInteger)
-_VERSION: Final = sa.bindparam("a_version", type_=sa.Text)
 
 _FOLLOWS_LOOK: Final = sa.and_(
     payloads.ARE_STAGED,
@@ -134,9 +132,9 @@ _LOCKED_KEY: Final = (
 MARK_ATTEMPT: Final = (
     sa.update(records)
     .where(
-        records.c.token == _TOKEN,
+        records.c.token == TOKEN,
         unindexed(records.c.key) == _LOCKED_KEY,
-        _read_version(records) == _VERSION,
+        _read_version(records) == VERSION,
     )
     .values(payloads.STAGED_COLUMNS)
 )
@@ -144,7 +142,7 @@ MARK_ATTEMPT: Final = (
 
 _freed: Final = (
     sa.update(locks)
-    .where(fast_statements.build_release_condition(KEY, _VERSION, SESSION, _TOKEN), _FOLLOWS_LOOK)
+    .where(fast_statements.build_release_condition(KEY, VERSION, SESSION, TOKEN), _FOLLOWS_LOOK)
     .values(ended=sa.bindparam("an_end"), session=sa.bindparam("details"))
     .returning(locks.c.token)
     .cte("freed")

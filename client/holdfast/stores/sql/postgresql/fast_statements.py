@@ -64,6 +64,8 @@ PARAMETERS: Final = Fields(
     keys_json=sa.bindparam("keys_json", type_=sa.Text),
     context_json=sa.bindparam("context_json", type_=sa.Text),
 )
+VERSION: Final = sa.bindparam("a_version", type_=sa.Text)
+TOKEN: Final = sa.bindparam("a_token", type_=sa.BigInteger)
 LAST_HOLD: Final = locks.alias("last_hold")
 """The key's row, as a decision reads it."""
 _ROW_VERSION: Final[Any] = sa.literal_column(f"{locks.name}.xmin")
@@ -189,11 +191,9 @@ _hold: Final = (
 GRANT: Final = sa.select(_hold).add_cte(build_request_insert(_hold, PARAMETERS))
 """The statement that grants `a_key`. Its row has `token`, `previous_token`, the lease's `left_ms`, and the key row's `version`."""
 
-_VERSION: Final = sa.bindparam("a_version", type_=sa.Text)
-_TOKEN: Final = sa.bindparam("a_token", type_=sa.BigInteger)
 RELEASE: Final = (
     sa.update(locks)
-    .where(build_release_condition(KEY, _VERSION, SESSION, _TOKEN))
+    .where(build_release_condition(KEY, VERSION, SESSION, TOKEN))
     .values(ended=inline("released"))
 )
 """The statement that releases a hold of `GRANT`, if its row still has `a_version`. RETURNING would slow a lock cycle by 3 %."""

@@ -5,13 +5,13 @@ On PostgreSQL, an application's thread uses `BatchPipeline.run_unattended` inste
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from holdfast.stores.sql.connections.pipeline import (
     commit_early,
     ensure_transaction,
     first_row,
-    get_pipeline,
+    may_be_closed,
     send,
 )
 
@@ -20,15 +20,12 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Executable, Row
 
-    from holdfast.stores.sql.connections.prebuilt import BatchPipeline
-
 
 def run_batch(
     connection: Connection, statements: Sequence[Executable], values: Mapping[str, Any]
 ) -> Row[Any] | None:
     """Run a batch at the start of a transaction, and return its row. Without a row, the caller is in a transaction again."""
-    pipeline = cast("BatchPipeline | None", get_pipeline(connection))
-    if pipeline is not None and pipeline.may_be_closed():
+    if may_be_closed(connection):
         return None  # let a round trip without a commit find out, because its failure is definite
     results = [send(connection, each, values) for each in statements]
     commit_early(connection)
