@@ -40,6 +40,7 @@ from holdfast.errors import (
     Refused,
     ResultNotReadable,
     ResultNotStorable,
+    Sealed,
     SessionLost,
     UnknownOutcome,
     Unreachable,
@@ -71,7 +72,7 @@ if TYPE_CHECKING:
         Reversed,
         Unknown,
     )
-    from holdfast.portable import PortableRecord
+    from holdfast.portable import MoveState, PortableRecord
     from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Doubt, Forced
     from holdfast.results.explanation import Blocker, Explanation
     from holdfast.results.locks import (
@@ -137,6 +138,7 @@ __all__ = [
     "LockLost",
     "LockPage",
     "LossCode",
+    "MoveState",
     "NoLongerKept",
     "NodeInfo",
     "NodeReport",
@@ -161,6 +163,7 @@ __all__ = [
     "ResultNotReadable",
     "ResultNotStorable",
     "Reversed",
+    "Sealed",
     "SessionLost",
     "SharedGrant",
     "Unknown",
@@ -198,7 +201,7 @@ _LAZY_NAMES = {
         "Reversed",
         "Unknown",
     ),
-    "portable": ("PortableRecord",),
+    "portable": ("MoveState", "PortableRecord"),
     "results.closed": ("Blocked", "Checkpoint", "ClosedPage", "Closure", "Doubt", "Forced"),
     "results.explanation": ("Blocker", "Explanation"),
     "results.locks": (

@@ -287,6 +287,14 @@ class RecordsLost(Refused):
     """
 
 
+class Sealed(Refused):
+    """The store grants nothing, because its locks and records move to another store, or have not fully arrived from one.
+
+    Nothing has run. Leave the message for redelivery. The error names the other store: connect the workers to the target of the
+    move, which grants once `holdfast move` has finished.
+    """
+
+
 class Pending(HoldfastError):
     """The provider has accepted the work, and will decide later. Raise it in a `once` handler, or in `recover`.
 

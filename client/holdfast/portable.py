@@ -1,4 +1,4 @@
-"""The store-independent format of a key's `once` record, used in export files, import requests and the Raft log.
+"""The store-independent formats of a key's `once` record and of the state of a move, used in files, requests and the Raft log.
 
 A portable record has no fencing token and no deadline, because both are meaningful only in the store that set them.
 
@@ -86,3 +86,48 @@ class PortableRecord(
     """Present if the key is in doubt or pending, or if an attempt was running."""
     generation: Annotated[Count, document(minimum=1, maximum=wire.IMPORTED_FLOOR_MAX)] | None = None
     """The number from which a new idempotency key derives, as in a grant."""
+
+
+MOVE_ID_PATTERN: Final = "^[a-z0-9]{1,64}$"
+MOVE_ADDRESS_BYTES_MAX: Final = 500
+
+MoveId = Annotated[str, document(pattern=MOVE_ID_PATTERN)]
+MoveStage = Literal["leaving", "left", "reserved", "receiving", "arrived", "called_off"]
+
+
+class MoveState(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The part of a store in its latest move. At most one of the two stores of a move grants."""
+
+    id: MoveId
+    """The random id of the move, which is the same in both stores."""
+    stage: MoveStage
+    """The source is `leaving`, then `left`. The target is `reserved`, `receiving`, then `arrived`. Either may be `called_off`."""
+    other: Annotated[str, document(minLength=1, maxLength=MOVE_ADDRESS_BYTES_MAX)]
+    """The address of the other store. Every refused caller sees it, so it must not contain a secret."""
+    operator: wire.Operator
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether the store grants nothing, which is so at every stage but `arrived` and `called_off`."""
+        return self.stage not in ("arrived", "called_off")
+
+
+def describe_seal(state: MoveState) -> str:
+    """Say why a sealed store grants nothing, and what to do.
+
+    The lock table stores this text with a refused acquire, so rewording it needs a new format level.
+    """
+    if state.stage == "leaving":
+        return (
+            f"this store is sealed, because its locks and records are moving to {state.other}. "
+            "Connect the workers to that store, which grants once `holdfast move` has finished"
+        )
+    if state.stage == "left":
+        return (
+            f"this store is sealed, because its locks and records have moved to {state.other}. "
+            "Connect the workers to that store"
+        )
+    return (
+        f"this store is sealed, because the move from {state.other} is not verified yet. "
+        "It grants once `holdfast move` has finished"
+    )

@@ -147,6 +147,9 @@ CLUSTER_REPLACED_DETAIL: Final = (
 RECORDS_LOST_FIELD: Final = "verify"
 """The `field` of a `cluster_replaced` that refuses an attempt without a lookup, because its key's record may have been lost."""
 
+SEALED_FIELD: Final = "seal"
+"""The `field` of a `cluster_replaced` from a store that is sealed for a move."""
+
 UNSTATED_FORMAT_LEVEL: Final = 12
 """The format level of a store whose response to opening or renewing a session has no `format_level`."""
 
@@ -254,7 +257,7 @@ class Code(StrEnum):
     )
     ALREADY_DONE = "already_done"  # 409: the work was completed; `closed.result` is its result
     DECLINED = "declined"  # 409: the work ended with a final error, which `closed.result` holds
-    CLUSTER_REPLACED = "cluster_replaced"  # 409: records may be lost; an operator must decide
+    CLUSTER_REPLACED = "cluster_replaced"  # 409: records may be lost or moved; see `field`
     PAYLOAD_MISMATCH = "payload_mismatch"  # 409: the key was used with another digest; do not retry
     NO_LONGER_KEPT = "no_longer_kept"  # 410: the events were compacted; read the state again
     CONFLICT = "conflict"  # 409: the same id was used with another body

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.blocking.watch import BlockingWatch
     from holdfast.errors import HoldfastError
-    from holdfast.portable import PortableRecord
+    from holdfast.portable import MoveState, PortableRecord
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure, Forced
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
@@ -235,13 +235,32 @@ class BlockingClusterCalls(ABC):
 
     @share_docstring(ClusterCalls.import_records)
     def import_records(
-        self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
+        self,
+        records: Iterable[PortableRecord],
+        *,
+        floor: int,
+        operator: str,
+        prefix: str = "",
+        move: str | None = None,
     ) -> ImportResult:
         """Import `once` records from another store, and start a verification period. A conflict never overwrites a record."""
         thread = self._ensure_loop_thread()
         thread.guard.check_write("import_records")
         return thread.run_coroutine(
             thread.client.import_records(
-                list(records), floor=floor, operator=operator, prefix=prefix
+                list(records), floor=floor, operator=operator, prefix=prefix, move=move
             )
         )
+
+    @share_docstring(ClusterCalls.read_move)
+    def read_move(self) -> MoveState | None:
+        """Read the part of this store in its latest move, which says whether it is sealed."""
+        thread = self._ensure_loop_thread()
+        return thread.run_coroutine(thread.client.read_move())
+
+    @share_docstring(ClusterCalls.change_move)
+    def change_move(self, expected: MoveState | None, new: MoveState) -> MoveState | None:
+        """Set the state of the store's move to `new`, if it is still `expected`. Each step of `holdfast move` is such a change."""
+        thread = self._ensure_loop_thread()
+        thread.guard.check_write("change_move")
+        return thread.run_coroutine(thread.client.change_move(expected, new))

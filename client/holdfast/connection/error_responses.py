@@ -60,12 +60,7 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
         )
         return errors.PayloadMismatch(message, **common)
     if code == wire.Code.CLUSTER_REPLACED:
-        # The two share a code, because workers of the previous release requeue their messages for it.
-        if body.field == wire.RECORDS_LOST_FIELD:
-            return errors.RecordsLost(
-                f"{describe_keys(keys[:1])} was not started: {detail}", **common
-            )
-        return errors.ClusterReplaced(message, **common)
+        return _build_missing_records_error(body.field, keys, common)
     if status in (401, 403):
         return errors.NotAllowed(message, **common)
     if code == wire.Code.LIMIT_REACHED:
@@ -75,3 +70,16 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
         first = body.first_revision or 0
         return errors.NoLongerKept(message, **common, first_revision=first)
     return errors.Refused(message, **common)
+
+
+def _build_missing_records_error(
+    field: str | None, keys: tuple[str, ...], common: dict[str, Any]
+) -> errors.Refused:
+    """Build the error for `cluster_replaced`. Three share that code, for which workers of every release requeue their messages."""
+    detail = common["detail"]
+    if field == wire.SEALED_FIELD:
+        subject = f"{describe_keys(keys)} was not acquired: " if keys else ""
+        return errors.Sealed(subject + detail, **common)
+    if field == wire.RECORDS_LOST_FIELD:
+        return errors.RecordsLost(f"{describe_keys(keys[:1])} was not started: {detail}", **common)
+    return errors.ClusterReplaced(f"{wire.Code.CLUSTER_REPLACED}: {detail}", **common)

@@ -36,8 +36,14 @@ from holdfast.keys.request_checks import check_encodable, check_stored_key
 from holdfast.portable import HIGH_FLOOR_ADVICE, ImportOutcome
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import MalformedResponseError, decode_response
-from holdfast.protocol.requests import ListPeriodsBody, NodeReportBody, Request, StatusBody
-from holdfast.protocol.views import ForceReleasedView, ImportedView, ResolvedView
+from holdfast.protocol.requests import (
+    ListPeriodsBody,
+    NodeReportBody,
+    ReadMoveBody,
+    Request,
+    StatusBody,
+)
+from holdfast.protocol.views import ForceReleasedView, ImportedView, MoveView, ResolvedView
 from holdfast.results.closed import Forced
 from holdfast.results.parsing import (
     parse_closed_page,
@@ -58,7 +64,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
     from holdfast.locking.core import ClientCore, ClientCores
-    from holdfast.portable import PortableRecord
+    from holdfast.portable import MoveState, PortableRecord
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
@@ -664,7 +670,13 @@ class ClusterCalls:
         return page
 
     async def import_records(
-        self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
+        self,
+        records: Iterable[PortableRecord],
+        *,
+        floor: int,
+        operator: str,
+        prefix: str = "",
+        move: str | None = None,
     ) -> ImportResult:
         """Import `once` records from another store, and start a verification period. A conflict never overwrites a record.
 
@@ -673,6 +685,7 @@ class ClusterCalls:
             floor: The `floor` of their page, at most 2^52. Later fences are above it, even if there are no records.
             operator: The operator's name to record in the history.
             prefix: The prefix that was read, for which the period starts.
+            move: The id of the move that the store must be `receiving`. A sealed store takes no other import.
 
         Returns:
             The outcome of each record.
@@ -686,9 +699,45 @@ class ClusterCalls:
         from holdfast.results.transfer import ImportResult
 
         check_stored_key(prefix, "prefix")
-        request = bodies.ImportRecordsBody(list(records), floor, operator, prefix)
+        request = bodies.ImportRecordsBody(list(records), floor, operator, prefix, move)
         imported = decode_response(await self._request_or_raise(request), ImportedView)
         return ImportResult(cast("list[ImportOutcome]", imported.outcomes), imported.floor)
+
+    async def read_move(self) -> MoveState | None:
+        """Read the part of this store in its latest move, which says whether it is sealed.
+
+        Returns:
+            The state of the move, or None if the store has never taken part in one.
+
+        Raises:
+            Refused: The request is not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis.
+        """
+        return decode_response(await self._send_read_request(ReadMoveBody()), MoveView).move
+
+    async def change_move(self, expected: MoveState | None, new: MoveState) -> MoveState | None:
+        """Set the state of the store's move to `new`, if it is still `expected`. Each step of `holdfast move` is such a change.
+
+        The store accepts any change, so prefer the command: a wrong change can let two stores grant the same key.
+
+        Args:
+            expected: The state that `read_move` has returned.
+            new: The next state. If it is sealed, the store grants nothing once this call has returned it.
+
+        Returns:
+            The state in force afterwards. The change has taken effect, now or earlier, if that equals `new`.
+
+        Raises:
+            Refused: The request is invalid or not allowed, or a node of the cluster is too old.
+            UnknownOutcome: The state may have changed. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is Redis.
+        """
+        for state in filter(None, (expected, new)):
+            _check_texts_are_encodable(state)
+        request = bodies.ChangeMoveBody(new, expected)
+        return decode_response(await self._request_or_raise(request), MoveView).move
 
     # -- requests
 
@@ -700,9 +749,7 @@ class ClusterCalls:
 
     async def _request_or_raise(self, request: Request) -> Any:
         self._check_open()
-        for field, value in msgspec.structs.asdict(request).items():
-            if isinstance(value, str):
-                check_encodable(field, value)
+        _check_texts_are_encodable(request)
         response = (await self._requester.send_with_place(request, CONTINUING)).response
         if response.code is not None:
             raise error_from_response(response)
@@ -726,6 +773,12 @@ class ClusterCalls:
     def _check_open(self) -> None:
         if self._is_closed:
             raise ClientClosed("the client was closed")
+
+
+def _check_texts_are_encodable(struct: msgspec.Struct) -> None:
+    for field, value in msgspec.structs.asdict(struct).items():
+        if isinstance(value, str):
+            check_encodable(field, value)
 
 
 def _duration_to_ms(name: str, duration: Duration) -> int:

@@ -14,7 +14,13 @@ from typing import Annotated, Final, Literal, NoReturn
 import msgspec
 
 from holdfast import wire
-from holdfast.portable import RECORDS_PER_IMPORT_MAX, RECORDS_PER_PAGE_MAX, PortableRecord
+from holdfast.portable import (
+    RECORDS_PER_IMPORT_MAX,
+    RECORDS_PER_PAGE_MAX,
+    MoveId,
+    MoveState,
+    PortableRecord,
+)
 from holdfast.wire import AttemptMark, ReleaseOutcome, document
 
 # These patterns parse msgspec's error messages; `tests/coordinator/http` fails if their wording changes.
@@ -249,6 +255,16 @@ class ImportRecordsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     operator: wire.Operator
     prefix: wire.Prefix | None = None
     """The prefix that was exported."""
+    move: MoveId | None = None
+    """The id of the move that the store must be `receiving`. A sealed store takes no other import."""
+
+
+class ChangeMoveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for changing the state of the store's move, if it is still `expected`."""
+
+    new: MoveState
+    expected: MoveState | None = None
+    """The state that was read; absent if the store has never taken part in a move."""
 
 
 class ReadRecordsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -142,6 +142,12 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
             outcomes.Imported,
             lambda outcome: ImportedView(list(outcome.outcomes), outcome.floor),
         ),
+        WriteCallDefinition(
+            bodies.ChangeMoveBody,
+            _adapt_body_only_builder(record_calls.parse_move_request),
+            outcomes.MoveInForce,
+            lambda outcome: views.MoveView(outcome.move),
+        ),
     )
 }
 """The calls that change the lock table, by request type."""

@@ -31,7 +31,8 @@ RETRY_AFTER_MS: Final = {
 FIELD_CHARS_MAX: Final = 200
 """The maximum length of a field name echoed in an error, since the caller controls the names of unknown fields."""
 
-DETAIL_CHARS_MAX: Final = 500
+DETAIL_CHARS_MAX: Final = 700
+"""The maximum length of an explanation. That of a seal must fit, with the longest address of a store."""
 
 _TITLES: Final = {
     Code.BAD_REQUEST: "The request is not valid",

@@ -1,4 +1,4 @@
-"""Request validation and responses for exporting and importing `once` records, and for verification periods after record loss."""
+"""Request validation and responses for exporting and importing `once` records, for moves, and for verification periods."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from holdfast import wire
 from holdfast.portable import HIGH_FLOOR_ADVICE, RECORDS_PER_PAGE_MAX
 from holdfast.protocol import fields
-from holdfast.protocol.problems import bad_request
+from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.views import PeriodsView, PeriodView
 from holdfast.table.once.verification import Periods, drop_needless_periods
-from holdfast.table.operations import ImportRecords, SetVerification
-from holdfast.table.rules.validation import check_import
+from holdfast.table.operations import ChangeMove, ImportRecords, SetVerification
+from holdfast.table.rules.validation import check_import, check_move_change
 
 if TYPE_CHECKING:
     from holdfast.protocol import bodies
@@ -48,9 +48,17 @@ def parse_import_request(body: bodies.ImportRecordsBody) -> ImportRecords:
         raise bad_request("floor", f"is {body.floor}, but {HIGH_FLOOR_ADVICE}")
     fields.validate_range("floor", body.floor, 0, wire.IMPORTED_FLOOR_MAX)
     prefix = fields.validate_prefix(body.prefix)
-    operation = ImportRecords(tuple(body.records), body.floor, prefix, operator)
+    operation = ImportRecords(tuple(body.records), body.floor, prefix, operator, body.move)
     if (refusal := check_import(operation)) is not None:
         raise bad_request(refusal.field or "records", refusal.detail)
+    return operation
+
+
+def parse_move_request(body: bodies.ChangeMoveBody) -> ChangeMove:
+    """Build a validated `ChangeMove` from a request body."""
+    operation = ChangeMove(body.expected, body.new)
+    if (refusal := check_move_change(operation)) is not None:
+        raise Problem(wire.Code.BAD_REQUEST, refusal.detail, field=refusal.field)
     return operation
 
 

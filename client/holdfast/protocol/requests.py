@@ -34,6 +34,10 @@ class ListPeriodsBody(msgspec.Struct, frozen=True):
     """A request to list the verification periods, in which `once` can recheck work because records may have been lost."""
 
 
+class ReadMoveBody(msgspec.Struct, frozen=True):
+    """A request for the state of the store's latest move."""
+
+
 class SessionAgesBody(msgspec.Struct, frozen=True):
     """Asks a SQL store how long ago sessions were last renewed, for each owner name that starts with `owner_prefix`."""
 

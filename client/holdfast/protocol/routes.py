@@ -28,6 +28,8 @@ PATHS: Final[dict[type[requests.Request], str]] = {
     requests.ListPeriodsBody: f"{API_PREFIX}/verification",
     bodies.ReadRecordsBody: f"{API_PREFIX}/records/read",
     bodies.ImportRecordsBody: f"{API_PREFIX}/records/import",
+    bodies.ChangeMoveBody: f"{API_PREFIX}/move",
+    requests.ReadMoveBody: f"{API_PREFIX}/move",
     requests.StatusBody: f"{API_PREFIX}/cluster",
     requests.NodeReportBody: f"{API_PREFIX}/cluster/node",
 }

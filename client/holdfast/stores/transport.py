@@ -24,7 +24,7 @@ from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_fi
 from holdfast.protocol.claims import Claims, DropWaitBody, ListClaimsBody
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem, bad_request
-from holdfast.protocol.requests import ListPeriodsBody, SessionAgesBody, StatusBody
+from holdfast.protocol.requests import ListPeriodsBody, ReadMoveBody, SessionAgesBody, StatusBody
 from holdfast.protocol.views import LockPage, LockState, RenewedView
 from holdfast.results.granted import GrantBody, GrantResponse, build_grant_response
 from holdfast.runtime.logs import log
@@ -40,6 +40,7 @@ from holdfast.table.operations import (
     DEFAULT_TERMS,
     Acquire,
     Cancel,
+    ChangeMove,
     Checkpoint,
     CloseSession,
     Complete,
@@ -86,6 +87,8 @@ _RECORD_CALLS: Final[dict[Any, str]] = {
     SessionAgesBody: "it has no reconcilers",
     bodies.ReadRecordsBody
     | ImportRecords
+    | ReadMoveBody
+    | ChangeMove
     | ListPeriodsBody
     | SetVerification: "it has no records to move or to verify",
 }

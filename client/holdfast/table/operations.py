@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, NamedTuple, final
 
 from msgspec import Meta, Struct
 
-from holdfast.portable import PortableRecord
+from holdfast.portable import MoveState, PortableRecord
 from holdfast.table.containers.values import ImmutableRecord
 from holdfast.wire import AttemptMark, PendingState
 from holdfast.wire import ReleaseOutcome as ReleaseOutcome
@@ -300,12 +300,23 @@ class SetVerification(_ArrayEncodedStruct, tag=28, frozen=True):
 
 
 class ImportRecords(_ArrayEncodedStruct, tag=29, frozen=True):
-    """An operator's request to import another store's records under `prefix`. `floor` is that store's highest token."""
+    """An operator's request to import another store's records under `prefix`. `floor` is that store's highest token.
+
+    With `move`, it applies only while the table is receiving the move with that id. Without, it applies only if there is no seal.
+    """
 
     records: tuple[PortableRecord, ...]
     floor: Integer
     prefix: str
     operator: str
+    move: str | None = None
+
+
+class ChangeMove(_ArrayEncodedStruct, tag=35, frozen=True):
+    """An operator's request to set the state of the table's move to `new`, if it is still `expected`."""
+
+    expected: MoveState | None
+    new: MoveState
 
 
 class SetLease(_ArrayEncodedStruct, tag=15, frozen=True):
@@ -464,6 +475,7 @@ Operation = (
     | ResolveIfUnchanged
     | SetVerification
     | ImportRecords
+    | ChangeMove
     | SetLease
     | ReplaceHold
     | RedisTransaction

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from holdfast.portable import ImportOutcome
+from holdfast.portable import ImportOutcome, MoveState
 from holdfast.table.containers.values import ImmutableRecord
 from holdfast.wire import NO_ATTEMPT_DETAILS, UNSTATED_FORMAT_LEVEL, AttemptDetails, DoubtView
 
@@ -248,6 +248,12 @@ class Imported(ImmutableRecord, frozen=True, gc=False):
     floor: int
 
 
+class MoveInForce(ImmutableRecord, frozen=True, gc=False):
+    """The outcome of a `ChangeMove`: the state of the move afterwards, whether or not it was changed."""
+
+    move: MoveState | None
+
+
 class Cancelled(ImmutableRecord, frozen=True, gc=False):
     """The outcome of cancelling an acquire. `released` is the token of the hold that this ended, if any."""
 
@@ -313,6 +319,7 @@ TableOutcome = (
     | Resolved
     | VerificationChanged
     | Imported
+    | MoveInForce
     | Cancelled
     | Withdrawn
     | Passed

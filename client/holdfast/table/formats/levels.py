@@ -30,7 +30,7 @@ data of a level that it does not know.
            the condition of a `resolve` also covers whether the key is pending (`resolution.py`)
     13     a verification period can refuse attempts without a lookup (`verification.py`); an attempt can confirm a grant from
            the queue; a payment's key is closed only after booking, and `once` cannot take its doubt (`doubts.py`, `attempts.py`);
-           a leader answers the first try of a duplicate without an entry (`duplicates.py`)
+           a leader answers the first try of a duplicate without an entry (`duplicates.py`); a move seals the table (`seals.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -121,6 +121,9 @@ REFUSING_PERIODS_LEVEL: Final = 13
 BOOK_BEFORE_CLOSE_LEVEL: Final = 13
 """The format level from which neither `once` nor an operator's first result can finish a payment without its booking."""
 
+SEALS_LEVEL: Final = 13
+"""The format level from which the table has the state of a move, which can seal it."""
+
 FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
     operations.OpenSession: {"session ttl_ms owner": 1},
     operations.ReopenSession: {"session ttl_ms owner cluster_id prefixes": 9},
@@ -157,7 +160,9 @@ FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
         "pending": PENDING_CONDITION_LEVEL,
     },
     operations.SetVerification: {"action prefix duration_ms reason operator": 8},
-    operations.ImportRecords: {"records floor prefix operator": 8},
+    operations.ImportRecords: {"records floor prefix operator": 8, "move": SEALS_LEVEL},
+    operations.ChangeMove: {"expected new": SEALS_LEVEL},
+    portable.MoveState: {"id stage other operator": SEALS_LEVEL},
     portable.PortableRecord: {"key digest result retain_ms doubt generation": 8},
     portable.PortableDoubt: {
         "ended age_ms owner context ended_wall_ms error arguments check_after_ms "

@@ -6,9 +6,10 @@ level.
 
 from __future__ import annotations
 
+from holdfast.portable import MoveState, describe_seal
 from holdfast.table.limits.definitions import INCARNATION_TOKENS_MAX
 from holdfast.table.outcomes import ClosedView, DeadlockEdge, Ended, Holder, Refused
-from holdfast.wire import Code
+from holdfast.wire import SEALED_FIELD, Code
 
 
 def bad_request(field: str, detail: str) -> Refused:
@@ -110,3 +111,19 @@ def no_such_session() -> Refused:
 def wait_ended_refusal(detail: str) -> Refused:
     """Build the refusal for a wait that timed out or was cancelled."""
     return Refused(Code.WAIT_TIMEOUT, detail)
+
+
+def sealed_refusal(move: MoveState) -> Refused:
+    """Build the refusal of a store that `move` has sealed. Clients raise `Sealed` for it."""
+    return Refused(Code.CLUSTER_REPLACED, describe_seal(move), field=SEALED_FIELD)
+
+
+def check_move_admits_import(move: MoveState | None, move_id: str | None) -> Refused | None:
+    """Return a refusal if a store in the state `move` takes no import that names the move `move_id`, or None."""
+    if move_id is None:
+        return sealed_refusal(move) if move is not None and move.is_sealed else None
+    if move is not None and move.id == move_id and move.stage == "receiving":
+        return None
+    return field_conflict_refusal(
+        "move", f"this store is not receiving the move {move_id}, so nothing was imported"
+    )

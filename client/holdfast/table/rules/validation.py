@@ -10,7 +10,14 @@ import re
 from typing import Final
 
 from holdfast import wire
-from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableDoubt, PortableRecord
+from holdfast.portable import (
+    MOVE_ADDRESS_BYTES_MAX,
+    MOVE_ID_PATTERN,
+    RECORDS_PER_IMPORT_MAX,
+    MoveState,
+    PortableDoubt,
+    PortableRecord,
+)
 from holdfast.table import operations
 from holdfast.table.limits.definitions import (
     KEY_CHARS_WITHIN_BYTE_LIMIT,
@@ -194,6 +201,31 @@ def check_verification_request(operation: operations.SetVerification) -> Refused
     )
 
 
+def check_move_change(operation: operations.ChangeMove) -> Refused | None:
+    """Return a refusal for the first invalid field of a request to change the state of a move, or None."""
+    expected = operation.expected
+    refusal = None if expected is None else _check_move_state("expected", expected)
+    return refusal or _check_move_state("new", operation.new)
+
+
+def _check_move_state(name: str, move: MoveState) -> Refused | None:
+    for field, text, maximum in (
+        (f"{name}.other", move.other, MOVE_ADDRESS_BYTES_MAX),
+        (f"{name}.operator", move.operator, wire.OPERATOR_BYTES_MAX),
+    ):
+        if not text:
+            return bad_request(field, f"{field} must not be empty")
+        if refusal := _check_text(field, text, maximum):
+            return refusal
+    return _check_move_id(f"{name}.id", move.id)
+
+
+def _check_move_id(field: str, move_id: str) -> Refused | None:
+    if re.fullmatch(MOVE_ID_PATTERN, move_id):
+        return None
+    return bad_request(field, f"{field} must be 1 to 64 of the characters a to z and 0 to 9")
+
+
 def check_import(operation: operations.ImportRecords) -> Refused | None:
     """Return a refusal for the first invalid field or record of an import, or None."""
     records = operation.records
@@ -201,6 +233,7 @@ def check_import(operation: operations.ImportRecords) -> Refused | None:
         _check_text("prefix", operation.prefix, wire.KEY_BYTES_MAX)
         or _check_range("floor", operation.floor, 0, wire.IMPORTED_FLOOR_MAX)
         or _check_attribution(wire.REASON_IMPORTED, operation.operator)
+        or (None if operation.move is None else _check_move_id("move", operation.move))
     ):
         return refusal
     if len(records) > RECORDS_PER_IMPORT_MAX:
