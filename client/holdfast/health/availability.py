@@ -20,6 +20,7 @@ from holdfast.health.cluster_poll import (
     find_members,
     find_refused_nodes,
     find_rolled_back_nodes,
+    find_silent_leader,
     find_unadmitted_nodes,
     find_voters,
     has_never_had_leader,
@@ -128,6 +129,10 @@ def _check_leader(poll: ClusterPoll, explained: set[str]) -> list[Finding]:
         seen = f"nodes report different leaders: {', '.join(leaders)}"
         advice = "a leader election is in progress; retry, and check the network if this persists"
         return [Finding("leader", "warning", tuple(poll.by_node), seen, advice)]
+    if (silent := find_silent_leader(poll)) is not None:
+        seen = "the node does not respond, although other nodes name it as their leader"
+        advice = "if they elect no other leader within seconds, check the node's HTTP address and the firewall"
+        return [Finding("leader", "bad", (silent,), seen, advice)]
     return [Finding("leader", "ok", (leaders[0],), f"{leaders[0]} is the leader")]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from holdfast.errors import HoldfastError
+from holdfast.health.denials import classify_denial
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.protocol.views import MemberView
 from holdfast.results.reports import NodeReport, view_of
@@ -151,6 +152,16 @@ def find_leader_report(poll: ClusterPoll) -> NodeReport | None:
     return best if best is not None and best.leader == best.node else None
 
 
+def find_silent_leader(poll: ClusterPoll) -> str | None:
+    """Return the leader that the responding nodes name, if it was polled too and has not responded."""
+    best = find_best_informed(poll)
+    if best is None or best.leader is None or best.leader in poll.by_node:
+        return None
+    leader = find_member_details(poll).get(best.leader)
+    error = None if leader is None else poll.errors_by_url.get(leader.http)
+    return best.leader if error is not None and classify_denial(error) is None else None
+
+
 def find_foreign_urls(poll: ClusterPoll) -> set[str]:
     """Return the failed URLs that match no cluster member. Return none if a member that is down may be behind one of those URLs."""
     urls = {name: each.http for name, each in find_member_details(poll).items()}
@@ -179,6 +190,15 @@ def has_quorum(poll: ClusterPoll) -> bool:
 def has_leader(poll: ClusterPoll) -> bool:
     """Return whether the cluster has a quorum and a leader, so that it can serve a read."""
     return has_quorum(poll) and any(each.leader is not None for each in poll.reports)
+
+
+def describe_doubt_about_leader(poll: ClusterPoll) -> str | None:
+    """Return why the leader that the responding nodes name must not be shown as the leader, or None if there is no such reason."""
+    if poll.reports and not has_quorum(poll):
+        return "no majority of the nodes can be reached: locks cannot be granted"
+    if (silent := find_silent_leader(poll)) is not None:
+        return f"{silent} does not respond, although other nodes name it as their leader"
+    return None
 
 
 def collect_reports(responses: Mapping[str, NodeReport | HoldfastError]) -> ClusterPoll:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     import aiohttp
 
 
+_NOT_THE_LEADER: Final = "is not the leader"
 NO_LEADER_MESSAGE: Final = "no reachable node knows a leader"
 
 
@@ -255,6 +256,11 @@ async def fetch_leader_body(
     """
     bodies_by_term: dict[int, dict[str, Any]] = {}
     has_answer = False
+    followers: list[str] = []
+
+    def note_failure(url: str, reason: str) -> None:
+        if reason.endswith(_NOT_THE_LEADER):
+            followers.append(url)
 
     async def read_leader_view(response: aiohttp.ClientResponse) -> dict[str, Any]:
         nonlocal has_answer
@@ -265,19 +271,22 @@ async def fetch_leader_body(
             return body
         if view.leader is not None:
             bodies_by_term.setdefault(view.term, body)
-        raise NotSent(f"{response.url} is not the leader")
+        raise NotSent(f"{response.url} {_NOT_THE_LEADER}")
 
     denials = {Code.UNAUTHENTICATED, Code.FORBIDDEN}
     codes = frozenset(Code) - denials
     request = admin_api.AdminRequest("GET", "/cluster", is_idempotent=True, failover_codes=codes)
     try:
-        return await admin_api.send_to_cluster(http, urls, request, read_leader_view)
+        return await admin_api.send_to_cluster(http, urls, request, read_leader_view, note_failure)
     except admin_api.AdminRequestError as error:
         # A TLS port refuses plain HTTP as a bad request.
         is_tls_failure = error.code in (TLS_FAILED.code, Code.BAD_REQUEST)
         if error.code in denials or (is_tls_failure and not has_answer):
             raise
-        return bodies_by_term[max(bodies_by_term)] if bodies_by_term else None
+    if bodies_by_term and len(set(followers)) < len(set(urls)):
+        # The node that has not answered may be the leader, and the others may have replaced it meanwhile.
+        return await fetch_leader_body(http, [url for url in urls if url in followers])
+    return bodies_by_term[max(bodies_by_term)] if bodies_by_term else None
 
 
 async def reconcile_members_over_http(

@@ -17,10 +17,11 @@ from rich.text import Text
 
 import holdfast
 from holdfast.cli import exit_codes
+from holdfast.cli.cluster.fresh_answers import ask_for_fresh_answers
 from holdfast.cli.connection import connect_cluster
 from holdfast.cli.output import create_console, create_table, print_error, print_json, print_line
 from holdfast.health import denials
-from holdfast.health.cluster_poll import collect_reports, has_quorum
+from holdfast.health.cluster_poll import collect_reports, describe_doubt_about_leader, has_leader
 from holdfast.health.doubts import count_reported_doubts, format_counts
 from holdfast.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
 from holdfast.protocol.cluster.node_report import LockCountsView
@@ -46,7 +47,7 @@ async def watch_status(endpoints: str, *, seconds: float, rounds: int | None, as
                 if number:
                     await asyncio.sleep(seconds)
                 number += 1
-                now = await client.reports()
+                now = await ask_for_fresh_answers(client, lambda each: each.reports())
                 if as_json:
                     print_json(status_to_json(before, now))
                 elif live is not None:
@@ -60,14 +61,13 @@ async def watch_status(endpoints: str, *, seconds: float, rounds: int | None, as
     if (mixed := find_mixed_clusters(poll.views)) is not None:
         print_error(format_mixed_clusters(mixed))
         return exit_codes.FAILED
-    can_grant = find_report_with_leader(before) is not None and has_quorum(poll)
-    return exit_codes.OK if can_grant else exit_codes.UNREACHABLE
+    return exit_codes.OK if has_leader(poll) else exit_codes.UNREACHABLE
 
 
 def find_report_with_leader(responses: ReportsByUrl) -> holdfast.NodeReport | None:
-    """Return the node report with the highest term among those that name a leader, or None if they are of different clusters."""
+    """Return the node report with the highest term among those that name a leader, or None if no leader may be shown."""
     poll = collect_reports(responses)
-    if find_mixed_clusters(poll.views) is not None:
+    if find_mixed_clusters(poll.views) is not None or describe_doubt_about_leader(poll):
         return None
     known = [each for each in poll.reports if each.leader is not None]
     return max(known, key=lambda report: view_of(report).term, default=None)
@@ -101,8 +101,8 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
         return str(denials.find_denial(now) or "no node responds")
     if (mixed := find_mixed_clusters(collect_reports(now).views)) is not None:
         return mixed.seen
-    if not has_quorum(collect_reports(now)):
-        return "no majority of the nodes can be reached: locks cannot be granted"
+    if (doubt := describe_doubt_about_leader(collect_reports(now))) is not None:
+        return doubt
     if informed is None:
         return "no leader: locks cannot be granted"
     freshest = max(collect_reports(now).reports, key=lambda report: view_of(report).applied_index)

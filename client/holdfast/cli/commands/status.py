@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import click
 
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.cluster.fresh_answers import ask_for_fresh_answers
 from holdfast.cli.connection import (
     ENDPOINTS_DEFAULT,
     call_client_or_exit,
@@ -32,7 +34,12 @@ from holdfast.cli.output import (
 )
 from holdfast.health import denials, doubts, grant_pause
 from holdfast.health.availability import EMPTY_NODES_ADVICE
-from holdfast.health.cluster_poll import collect_reports
+from holdfast.health.cluster_poll import (
+    ClusterPoll,
+    collect_reports,
+    describe_doubt_about_leader,
+    has_quorum,
+)
 from holdfast.health.finding import Finding
 from holdfast.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
 from holdfast.stores.address import parse_store_address
@@ -58,10 +65,11 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
 
     \b
     Exit codes:
-      0   at least one node knows a leader
+      0   the nodes have a quorum and a leader
       1   the credential was refused, TLS failed, or the endpoints lead to
           different clusters; the cluster may be healthy
-      69  no node responded or there is no leader, so no lock can be granted
+      69  no node responded, or there is no quorum or no leader, so no lock
+          can be granted
     """
     if watch:
         from holdfast.cli.cluster.status_watch import (
@@ -70,8 +78,9 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
 
         watching = watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)
         raise click.exceptions.Exit(run_coroutine_or_exit(watching))
-    views, open_keys, mixed = call_client_or_exit(endpoints, partial(_read, endpoints=endpoints))
-    if mixed is not None:
+    read = partial(_read, endpoints=endpoints)
+    views, poll, open_keys = call_client_or_exit(endpoints, read)
+    if (mixed := find_mixed_clusters(poll.views)) is not None:
         _exit_for_mixed_clusters(views, mixed, as_json=as_json)
     responses = {url: view for url, view in views.items() if isinstance(view, holdfast.ClusterInfo)}
     best = max(
@@ -80,13 +89,15 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         default=None,
     )
     is_store = find_store_kind(endpoints) is not None
+    doubt = describe_doubt_about_leader(poll)
+    shown = best if best is None or doubt is None else replace(best, leader=None)
     if as_json:
-        print_json(_status_json(views, best) | {"doubts": open_keys and open_keys.to_json()})
+        print_json(_status_json(views, shown) | {"doubts": open_keys and open_keys.to_json()})
     else:
         if is_store:
             _print_store_status(views)
         else:
-            _print_status(views, best)
+            _print_status(views, shown)
         _print_errors(views)
         _print_doubts(open_keys)
     if (denial := denials.find_denial(views)) is not None:
@@ -99,28 +110,47 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         else:
             _print_missing_leader(best, responses.values())
         raise click.exceptions.Exit(exit_codes.UNREACHABLE)
+    if doubt is not None:
+        if not has_quorum(poll):
+            fail(doubt, exit_codes.UNREACHABLE)
+        print_warning(doubt)
 
 
 StatusByUrl = dict[str, "holdfast.ClusterInfo | holdfast.HoldfastError"]
 
 
-async def _read(
-    client: holdfast.AsyncClient, endpoints: str
-) -> tuple[StatusByUrl, doubts.Doubts | None, Finding | None]:
-    """Return each endpoint's status, the keys in doubt, and any finding that the endpoints lead to different clusters."""
-    if parse_store_address(endpoints) is None:
-        # Together, so that a node that hangs costs one timeout.
-        views, reports = await asyncio.gather(client.statuses(), client.reports())
-        poll = collect_reports(reports)
-        if (mixed := find_mixed_clusters(poll.views)) is not None:
-            return views, None, mixed
-        return views, await doubts.read_cluster_doubts(client, poll), None
+class _Reading(NamedTuple):
+    """Each endpoint's status, the nodes' reports, of which a SQL or Redis store has none, and the keys in doubt."""
+
+    views: StatusByUrl
+    poll: ClusterPoll
+    open_keys: doubts.Doubts | None
+
+
+async def _read(client: holdfast.AsyncClient, endpoints: str) -> _Reading:
+    is_cluster = parse_store_address(endpoints) is None
+    return await (_read_cluster(client) if is_cluster else _read_store(client))
+
+
+async def _read_cluster(client: holdfast.AsyncClient) -> _Reading:
+    views, reports = await asyncio.gather(  # together, so that a node that hangs costs one timeout
+        ask_for_fresh_answers(client, lambda each: each.statuses()),
+        ask_for_fresh_answers(client, lambda each: each.reports()),
+    )
+    poll = collect_reports(reports)
+    if find_mixed_clusters(poll.views) is not None:
+        return _Reading(views, poll, None)
+    return _Reading(views, poll, await doubts.read_cluster_doubts(client, poll))
+
+
+async def _read_store(client: holdfast.AsyncClient) -> _Reading:
     views = await client.statuses()
     for view in views.values():
         if isinstance(view, holdfast.BadRequest):  # the address is invalid
             raise view
     is_up = any(isinstance(view, holdfast.ClusterInfo) for view in views.values())
-    return views, await doubts.read_store_doubts(client) if is_up else None, None
+    open_keys = await doubts.read_store_doubts(client) if is_up else None
+    return _Reading(views, ClusterPoll(()), open_keys)
 
 
 def _exit_for_mixed_clusters(views: StatusByUrl, mixed: Finding, *, as_json: bool) -> NoReturn:
