@@ -17,6 +17,7 @@ messages:
       SetVerificationRequest: SetVerificationBody
       ReadRecordsRequest: ReadRecordsBody
       ImportRecordsRequest: ImportRecordsBody
+      ChangeMoveRequest: ChangeMoveBody
       LateWriteRequest: StaleWriteReportBody
       ExplainRequest: ExplainBody
       ReadClosedRequest: ListClosedKeysBody
@@ -38,6 +39,7 @@ messages:
     holdfast.portable:
       PortableRecord: PortableRecord
       PortableDoubt: PortableDoubt
+      MoveState: MoveState
   responses:
     holdfast.protocol.views:
       Renewed: RenewedView
@@ -57,6 +59,7 @@ messages:
       VerificationChanged: VerificationChangedView
       RecordPage: RecordPageView
       Imported: ImportedView
+      Move: MoveView
       Holder: HolderView
       Waiter: QueuedView
       Lock: LockState

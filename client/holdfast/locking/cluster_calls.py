@@ -28,6 +28,7 @@ from holdfast.errors import (
     ClientClosed,
     HoldfastError,
     Refused,
+    Sealed,
     UnknownOutcome,
     Unreachable,
     Unsuitable,
@@ -750,10 +751,13 @@ class ClusterCalls:
     async def _request_or_raise(self, request: Request) -> Any:
         self._check_open()
         _check_texts_are_encodable(request)
-        response = (await self._requester.send_with_place(request, CONTINUING)).response
-        if response.code is not None:
-            raise error_from_response(response)
-        return response.body
+        final = await self._requester.send_with_place(request, CONTINUING)
+        if final.response.code is None:
+            return final.response.body
+        error = error_from_response(final.response)
+        if final.may_have_acted and isinstance(error, Sealed):
+            raise UnknownOutcome(f"a try got no response, and its retry was refused: {error}")
+        raise error
 
     def _create_event_source(self) -> EventSource:
         from holdfast.watch import EventSource

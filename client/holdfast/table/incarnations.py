@@ -5,6 +5,7 @@ The cluster kept granting tokens after the backup was taken, so a restore does t
 * Tokens, shared fences and revisions continue above anything that the previous incarnation could have issued.
 * Records of cleanly ended locks are treated as evicted, because a later lock on the key may have ended differently. Records of
   unclean ends are kept, and so are done, in-doubt and delayed keys.
+* A seal stays, because the other store of its move may be granting.
 * Waiters are removed, and each node's sequence numbers are reset, because the nodes' boot counters restart at 1.
 * Kept sessions and Redis keys get a full new lease. Holds that are not kept end as expired.
 * Work may have run after the backup. So a verification period begins (`verification.py`), and the age of each in-doubt key restarts

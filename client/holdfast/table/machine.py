@@ -10,7 +10,7 @@ The order of work within one entry is:
 3. **Renewals**, in order: every live renewal whose session is open at the start of this entry. Its deadline may have passed in
    step 1; the renewal saves it. A renewal of a session that has ended, or does not exist (yet), stays in its place.
 4. **Newer boots.** Waiters without an idempotency key from older boots of a node are withdrawn, before an expiry could grant to
-   one.
+   one. A sealed table then refuses more of its waiters (`seals.py`).
 5. **Expiries** of sessions, waits, closures and Redis keys, by deadline, then id. After step 3, everything past its
    deadline has ended; from format level 11 on, later entries may clean it up (`cleanup.py`). From format level 7 on, done
    records follow the others, a bounded number in each entry (`done_records.py`), and then generations (`generations.py`).
@@ -47,7 +47,7 @@ from holdfast.table.queries import views
 from holdfast.table.queries.key_index import drop_idle_indexes
 from holdfast.table.queries.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
 from holdfast.table.redis import lease_rules, redis_migration, redis_rules
-from holdfast.table.rules import holder_rules, lock_rules, operator_rules
+from holdfast.table.rules import holder_rules, lock_rules, operator_rules, seals
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.table import (
     find_visible_hold,
@@ -79,6 +79,7 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.ResolveIfUnchanged: operator_rules.resolve_if_unchanged,
     operations.SetVerification: import_rules.set_verification,
     operations.ImportRecords: import_rules.import_records,
+    operations.ChangeMove: seals.change_move,
     operations.SetLease: lease_rules.set_lease,
     operations.ReplaceHold: lease_rules.replace_hold,
     operations.RedisTransaction: redis_rules.apply_transaction,
@@ -159,6 +160,8 @@ class Machine:
             yield from lock_rules.withdraw_waiters_of_restarted_nodes(state, newer_boots, out)
         if level_before < levels.BOOK_BEFORE_CLOSE_LEVEL <= state.level:
             yield from refuse_waiters_for_doubts_of_payments(state, out)
+        if state.seal is not None:
+            yield from seals.refuse_newest_waiters(state, out)
         elapsed_ms = state.cluster_time_ms - before_ms
         yield from cleanup.clean_up_for_entry(state, elapsed_ms, out)
         if state.records.counts[DONE]:
@@ -274,6 +277,8 @@ class Machine:
     @property
     def next_deadline_ms(self) -> int | None:
         """The earliest cluster time at which something may expire, or None. That record may be gone or extended."""
+        if self.state.seal is not None and self.state.waiters:
+            return self.state.cluster_time_ms
         first = self.state.deadlines.first()
         deadlines = (first and first[0], self.state.records.first_position(DONE))
         return min((each for each in deadlines if each is not None), default=None)

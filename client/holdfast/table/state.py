@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from holdfast import wire
+from holdfast.portable import MoveState
 from holdfast.table.containers import sharded_dict
 from holdfast.table.deadlines import Expiring, ExpirySchedule
 from holdfast.table.entities import (
@@ -32,11 +33,12 @@ from holdfast.table.history import HoldAndSessionEndHistory
 from holdfast.table.limits.definitions import NODE_CHARS_MAX, ORIGINS_MAX, Limits
 from holdfast.table.once.open_keys import OpenKeyIndex
 from holdfast.table.operations import Origin
-from holdfast.table.outcomes import Ended, StoredCheckpoint, StoredClosedBy, TableOutcome
+from holdfast.table.outcomes import Ended, Refused, StoredCheckpoint, StoredClosedBy, TableOutcome
 from holdfast.table.queries.key_index import KeyIndex
 from holdfast.table.readers import ReaderIndex
 from holdfast.table.redis.redis_keys import RedisKeyspace
 from holdfast.table.refused_acquires import RefusedAcquires
+from holdfast.table.rules.refusals import sealed_refusal
 
 OutcomeList = list[tuple[Origin, TableOutcome]]
 QuotaKind = Literal["sessions", "holds"]
@@ -143,6 +145,7 @@ class State:
         "level",
         "limits",
         "limits_revision",
+        "move",
         "next_waiter",
         "occupants",
         "open_keys",
@@ -156,6 +159,7 @@ class State:
         "recoveries",
         "redis",
         "refused",
+        "seal",
         "sessions",
         "stray_sessions",
         "tally",
@@ -193,6 +197,8 @@ class State:
         self.key_indexes: dict[object, KeyIndex] = {}  # derived; see `key_index.py`
         self.generations: OrderedDict[str, tuple[int, int]] = OrderedDict()  # with their deadlines
         self.periods: Mapping[str, VerificationPeriod] = {}  # see `verification.py`
+        self.move: MoveState | None = None  # see `seals.py`
+        self.seal: Refused | None = None  # derived: the refusal of all grants, if `move` is sealed
         self.cluster_id: str | None = None  # see `succession.py`
         self.predecessors: list[tuple[str, str]] = []  # cluster ids, each with a key prefix
         self.first_done_ms: int | None = None  # when this incarnation first finished an attempt
@@ -217,6 +223,11 @@ class State:
         self.tally = UsageCounts(
             quota_sessions=[0] * count, quota_holds=[0] * count, quota_waiters=[0] * count
         )
+
+    def set_move(self, move: MoveState) -> None:
+        """Change the state of the table's move, and set or lift the seal accordingly."""
+        self.move = move
+        self.seal = sealed_refusal(move) if move.is_sealed else None
 
     def shard_if_large(self) -> None:
         """Replace `occupants` and `holds` by sharded mappings once they are large; nothing may be iterating over them."""

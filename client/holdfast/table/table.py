@@ -477,7 +477,7 @@ def _grant_waiters_in_steps(state: State, keys: Collection[str], out: OutcomeLis
         if waiter.terms.attempt is not None and waiter.terms.attempt.reopen:
             done_records.forget_if_expired(state, waiter.keys[0])  # it may have waited beside one
         record_latest_ends(state, waiter.keys)
-        refusal = check_options_allow_grant(state, waiter.keys, waiter.terms)
+        refusal = state.seal or check_options_allow_grant(state, waiter.keys, waiter.terms)
         if refusal is not None:
             refuse_waiter(state, waiter, refusal, out)
         else:

@@ -681,7 +681,7 @@ paths:
       description: |
         A different record is never replaced, so a batch can be repeated. Every batch, also an empty one, raises the tokens above `floor`,
         and starts or extends a verification period of 30 days for `prefix`. A batch that is invalid or exceeds a limit is refused as a
-        whole. Needs `admin`, and `force` for all keys.
+        whole. A sealed cluster takes only the batches of the `move` that it is receiving. Needs `admin`, and `force` for all keys.
       requestBody: {$ref: "#/components/requestBodies/ImportRecords"}
       responses:
         "200":
@@ -695,6 +695,44 @@ paths:
         "413": {$ref: "#/components/responses/TooLarge"}
         "415": {$ref: "#/components/responses/UnsupportedMediaType"}
         "429": {$ref: "#/components/responses/LimitReached"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/UnknownOutcome"}
+
+  /v1/move:
+    get:
+      tags: [records]
+      operationId: readMove
+      summary: Read the state of the cluster's latest move, which says whether it is sealed.
+      responses:
+        "200":
+          description: The state in force.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Move"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    post:
+      tags: [records]
+      operationId: changeMove
+      summary: Set the state of the move, if it is still the expected one.
+      description: |
+        The stages `leaving`, `left`, `reserved` and `receiving` seal the cluster. It then refuses its waiters, every new acquire, and
+        `resolve`; holders still renew, finish and release. The cluster accepts any change, so prefer `holdfast move`. Needs `admin`,
+        `force` for all keys, and format level 13.
+      requestBody: {$ref: "#/components/requestBodies/ChangeMove"}
+      responses:
+        "200":
+          description: The state in force afterwards. The change has taken effect, now or earlier, if that equals `new`.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Move"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "415": {$ref: "#/components/responses/UnsupportedMediaType"}
         "500": {$ref: "#/components/responses/Internal"}
         "503": {$ref: "#/components/responses/Unavailable"}
         "504": {$ref: "#/components/responses/UnknownOutcome"}
@@ -1364,6 +1402,15 @@ components:
           schema: {$ref: "#/components/schemas/ImportRecordsRequest"}
           example: {records: [{key: payments/77, digest: 9f86d081, result: receipt, retain_ms: 86400000}], floor: 18, operator: ops@example.org}
         application/msgpack: {schema: {$ref: "#/components/schemas/ImportRecordsRequest"}}
+    ChangeMove:
+      required: true
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/ChangeMoveRequest"}
+          example:
+            expected: {id: 7f3a9c, stage: leaving, other: "postgresql://db/locks", operator: ops@example.org}
+            new: {id: 7f3a9c, stage: called_off, other: "postgresql://db/locks", operator: ops@example.org}
+        application/msgpack: {schema: {$ref: "#/components/schemas/ChangeMoveRequest"}}
     LateWrite:
       required: true
       content:
@@ -1841,6 +1888,15 @@ components:
         floor: {type: integer, format: int64, minimum: 0, maximum: 4503599627370496, description: The `floor` of the exported page.}
         operator: {$ref: '#/components/schemas/Operator'}
         prefix: {$ref: '#/components/schemas/OptionalPrefix', description: The prefix that was exported.}
+        move: {type: [string, 'null'], pattern: '^[a-z0-9]{1,64}$', description: The id of the move that the store must be `receiving`. A sealed store takes no other import.}
+    ChangeMoveRequest:
+      description: The request body for changing the state of the store's move, if it is still `expected`.
+      type: object
+      additionalProperties: false
+      required: [new]
+      properties:
+        new: {$ref: '#/components/schemas/MoveState'}
+        expected: {oneOf: [{$ref: '#/components/schemas/MoveState'}, {type: 'null'}], description: The state that was read; absent if the store has never taken part in a move.}
     LateWriteRequest:
       description: The request body for reporting that a resource rejected a write with a stale fence.
       type: object
@@ -2050,6 +2106,16 @@ components:
         later_error: {$ref: '#/components/schemas/ErrorClass'}
         first_age_ms: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 9007199254740991, description: The time since a payment's first attempt began.}
         note: {type: [string, 'null'], maxLength: 4096, description: The `doubt_note` of a grant. A note that is not empty needs `check_after_ms`.}
+    MoveState:
+      description: The part of a store in its latest move. At most one of the two stores of a move grants.
+      type: object
+      additionalProperties: false
+      required: [id, stage, other, operator]
+      properties:
+        id: {type: string, pattern: '^[a-z0-9]{1,64}$', description: 'The random id of the move, which is the same in both stores.'}
+        stage: {type: string, enum: [arrived, called_off, leaving, left, receiving, reserved], description: 'The source is `leaving`, then `left`. The target is `reserved`, `receiving`, then `arrived`. Either may be `called_off`.'}
+        other: {type: string, minLength: 1, maxLength: 500, description: 'The address of the other store. Every refused caller sees it, so it must not contain a secret.'}
+        operator: {$ref: '#/components/schemas/Operator'}
     Renewed:
       description: The response to a lease renewal.
       type: object
@@ -2239,6 +2305,12 @@ components:
             `already_done`: the key has a result, and the record has none. The last five are conflicts, which leave the key as it was; after
             `held`, repeat the record later.
         floor: {$ref: '#/components/schemas/Token', description: A number that all later tokens exceed.}
+    Move:
+      description: The state of the store's latest move.
+      type: object
+      additionalProperties: true
+      required: [move]
+      properties: {move: {oneOf: [{$ref: '#/components/schemas/MoveState'}, {type: 'null'}], description: Null if the store has never taken part in a move.}}
     Holder:
       description: The holder of a lock.
       type: object
@@ -3140,10 +3212,12 @@ components:
         `already_done`, `declined`: the key is closed (`closed`). `payload_mismatch`: the attempt's key was used with another digest; do not retry.
         `cluster_replaced`: the cluster lacks the records of an earlier one, and refuses attempts until an operator has decided.
         With the `field` `verify`, a verification period refuses a key without a record to an attempt without a lookup.
+        With the `field` `seal`, a move has sealed the cluster, which grants nothing; `detail` names the other store.
       content: *problem
     Conflict:
       description: |
         `conflict`: the request contradicts the current state, such as a session id reused with another TTL.
+        `cluster_replaced` with the `field` `seal`: a move has sealed the cluster, which refuses `resolve` and other imports.
       content: *problem
     NotHeld:
       description: |

@@ -51,6 +51,9 @@ _BARRIER: Final = Barrier()
 
 _FAILURE_TYPES: Final = (Refused, Unknown)
 
+_GROWTH_REFUSAL_CODES: Final = (Code.LIMIT_REACHED, Code.CLUSTER_REPLACED)
+"""The refusals at a limit and under a seal. They concern only the commands of a group that add keys, and not its releases."""
+
 Command = Callable[[KeyspaceView], Reply]
 """A Redis command, script or transaction as a function of a keyspace view; it may run several times."""
 
@@ -174,7 +177,7 @@ class PendingCommands(Submission):
         is_conflict = isinstance(failure, Refused) and failure.field in ("reads", "deadline_ms")
         self._record_acquire_latency(Code.HELD if is_conflict else code)
         self._conflicts += is_conflict
-        may_fit_in_parts = code == Code.LIMIT_REACHED and len(self._replies) > 1
+        may_fit_in_parts = code in _GROWTH_REFUSAL_CODES and len(self._replies) > 1
         if may_fit_in_parts or (is_conflict and self._conflicts < self._conflicts_max):
             self._is_fresh = True
             self._group_size_max = max(1, len(self._replies) // 2)

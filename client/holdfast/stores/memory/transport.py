@@ -43,7 +43,7 @@ from holdfast.protocol.history.watching import (
 )
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem
-from holdfast.protocol.requests import ListPeriodsBody, StatusBody
+from holdfast.protocol.requests import ListPeriodsBody, ReadMoveBody, StatusBody
 from holdfast.protocol.views import RecordPageView
 from holdfast.results.history import parse_event_record
 from holdfast.runtime.session_ids import new_session_id
@@ -234,6 +234,8 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
             return RecordPageView(list(filter(None, found)), following, machine.last_token)
         case ListPeriodsBody():
             return record_calls.build_periods_view(machine.state.periods, machine.cluster_time_ms)
+        case ReadMoveBody():
+            return views.MoveView(machine.state.move)
         case StatusBody():
             return single_node_status(NODE_NAME, machine.cluster_time_ms)
     raise Problem(Code.NOT_FOUND, "this call needs the nodes of a cluster; memory:// has none")

@@ -21,6 +21,7 @@ import msgpack
 import msgspec
 from msgspec.structs import astuple
 
+from holdfast.portable import MoveState
 from holdfast.table import entities, outcomes
 from holdfast.table.event_log import SealedEventBlock
 from holdfast.table.formats.codec import decode_lock_options, encode_lock_options
@@ -30,6 +31,7 @@ from holdfast.table.formats.levels import (
     ORDERED_CLEANUP_LEVEL,
     REDIS_KEYS_LEVEL,
     REFUSED_ACQUIRES_LEVEL,
+    SEALS_LEVEL,
     STORED_RECORDS_LEVEL,
     SUPPORTED_LEVELS,
 )
@@ -118,7 +120,7 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
             *((_encode_generations(state),) if state.level >= DOUBT_DETAILS_LEVEL else ()),
             *(_encode_level_11_sections(state) if state.level >= REFUSED_ACQUIRES_LEVEL else ()),
             *(_encode_level_12_sections(state) if state.level >= ORDERED_CLEANUP_LEVEL else ()),
-            *((_encode_periods(state),) if state.periods else ()),
+            *_encode_optional_sections(state),
         ]
     )
 
@@ -206,7 +208,8 @@ def _decode_sections_in_steps(
         readers += (_restore_generation,)
         readers += _LEVEL_11_READERS if level >= REFUSED_ACQUIRES_LEVEL else ()
         readers += _LEVEL_12_READERS if level >= ORDERED_CLEANUP_LEVEL else ()
-        readers += (_restore_period,) if sections.count > 3 + has_store + len(readers) else ()
+        optional = (_restore_period, _restore_move) if level >= SEALS_LEVEL else (_restore_period,)
+        readers += optional[: max(0, sections.count - 3 - has_store - len(readers))]
     if sections.count != 3 + has_store + len(readers):
         raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
     for read in readers:
@@ -473,6 +476,18 @@ def _restore_recorded_end(
 
 _LEVEL_12_READERS: Final = (_restore_close_count, _restore_recorded_end)
 """The decoders of the sections that format level 12 adds after those of level 11."""
+
+
+def _encode_optional_sections(state: State) -> list[Any]:
+    """Encode the verification periods and the move. Empty sections at the end are left out."""
+    if state.move is not None:
+        return [_encode_periods(state), [astuple(state.move)]]
+    return [_encode_periods(state)] if state.periods else []
+
+
+def _restore_move(state: State, *fields: Any) -> None:
+    named = dict(zip(MoveState.__struct_fields__, fields, strict=True))
+    state.set_move(msgspec.convert(named, MoveState))
 
 
 def _encode_periods(state: State) -> list[Any]:

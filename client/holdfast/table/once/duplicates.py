@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 def find_refusal(state: State, operation: Acquire) -> Refused | None:
     """Return the `already_done` or `declined` of a new attempt whose key is done, or None if the log must decide the request."""
     attempt = operation.terms.attempt
-    if attempt is None or (done := state.records.find_done(attempt.key)) is None:
+    if attempt is None or state.seal is not None:
+        return None
+    if (done := state.records.find_done(attempt.key)) is None:
         return None
     if (done.deadline_ms or 0) <= state.cluster_time_ms + ELAPSED_MS_MAX:
         return None  # the time in the request's own entry could expire the record

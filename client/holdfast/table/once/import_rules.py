@@ -22,7 +22,7 @@ from holdfast.table.outcomes import Imported, Refused, VerificationChanged
 from holdfast.table.overdue import read_occupant
 from holdfast.table.queries.key_index import Candidates
 from holdfast.table.queries.scanning import KeyFilter
-from holdfast.table.rules.refusals import limit_reached, tokens_exhausted
+from holdfast.table.rules.refusals import check_move_admits_import, limit_reached, tokens_exhausted
 from holdfast.table.rules.validation import check_import, check_verification_request
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.table import close_key, reopen_key
@@ -66,7 +66,8 @@ def import_records(
 
     A batch that does not fit is refused as a whole.
     """
-    if (refusal := check_import(operation)) is not None:
+    refusal = check_import(operation) or check_move_admits_import(state.move, operation.move)
+    if refusal is not None:
         out.append((origin, refusal))
         return None
     return run_first_steps(_import_in_steps(state, origin, operation, out))

@@ -55,6 +55,7 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Outc
     refusal = (
         check_acquire(request, state.limits)
         or _check_session_id_unused(state, operation.successor)
+        or state.seal
         or check_tokens_not_exhausted(state)
     )
     if hold.terms.attempt is not None:

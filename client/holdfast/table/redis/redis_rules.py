@@ -46,6 +46,7 @@ def apply_transaction(
     refusal = (
         check_redis_transaction(operation, state.level)
         or _check_reads(state, operation)
+        or (None if state.seal is None else _check_seal(state, operation))
         or _check_capacity(state, operation)
     )
     out.append((origin, refusal or _APPLIED))
@@ -71,6 +72,17 @@ def _check_reads(state: State, operation: RedisTransaction) -> Refused | None:
             return STALE_READ
     if operation.listing is not None and not is_listing_current(state, operation.listing):
         return STALE_READ
+    return None
+
+
+def _check_seal(state: State, operation: RedisTransaction) -> Refused | None:
+    """Return the refusal of a sealed table if a transaction would grant a key. The marker of a Redisson unlock is no lock."""
+    for number, write in enumerate(operation.writes):
+        record = state.occupants.get(write.key)
+        if type(record) is RedisKey and (write.value is None or _keeps_holder(record, write)):
+            continue
+        if number == 0 or not redis_keys.is_unlock_latch(write.key):
+            return state.seal
     return None
 
 

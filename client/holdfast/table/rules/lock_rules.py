@@ -401,6 +401,8 @@ def _grant_or_enqueue(
     state: State, origin: Origin, operation: Acquire, session: Session | None, out: OutcomeList
 ) -> Refused | None:
     """Grant or queue a new acquire request, or return its refusal."""
+    if state.seal is not None:
+        return state.seal
     keys, terms = operation.keys, operation.terms
     if terms.attempt and (refusal := succession.check_attempt(state, session, terms.attempt.key)):
         return refusal
@@ -672,8 +674,9 @@ def expire_due_record(state: State, record: Expiring, out: OutcomeList) -> Steps
         return run_first_steps(end_session(state, record, "expired", out))
     state.cleanup_allowance -= len(record.keys) if type(record) is Waiter else 1
     if type(record) is Waiter:
-        state.totals.wait_timeouts += 1
-        refuse_waiter(state, record, refusals.wait_ended_refusal("waited in vain"), out)
+        state.totals.wait_timeouts += state.seal is None
+        refusal = state.seal or refusals.wait_ended_refusal("waited in vain")
+        refuse_waiter(state, record, refusal, out)
         return grant_unblocked_waiters(state, record.keys, out)
     if type(record) is RedisKey:
         redis_rules.end_key(state, record, "expired")

@@ -143,7 +143,7 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) 
     """Reopen a closed key and mark its last hold as resolved by an operator."""
     key, token = operation.key, operation.token
     new_idempotency_key = type(operation) is ResolveWithNewIdempotencyKey
-    refusal = check_operator_request(operation)
+    refusal = check_operator_request(operation) or state.seal
     if refusal is None and new_idempotency_key:
         refusal = generations.check_room_for_generation(state, key)
     if refusal is not None:
@@ -191,7 +191,9 @@ def resolve_done(
     """
     key, token, result = operation.key, operation.token, operation.result
     closure = state.find_closure(key)
-    refusal = check_operator_request(operation) or check_result_and_retention(operation)
+    refusal = (
+        check_operator_request(operation) or check_result_and_retention(operation) or state.seal
+    )
     target, marks_last_hold, is_repeat = _decide(state, operation, result, closure)
     if refusal is None and target is not None:
         refusal = doubts.check_operator_result(state, closure, result)
@@ -223,7 +225,7 @@ def resolve_if_unchanged(
     state: State, origin: Origin, operation: ResolveIfUnchanged, out: OutcomeList
 ) -> Steps | None:
     """Apply an operator's request, unless its key's outcome or pending state is not the one that the operator saw."""
-    if refusal := check_conditional_resolve(operation):
+    if refusal := check_conditional_resolve(operation) or state.seal:
         out.append((origin, refusal))
         return None
     request = operation.request

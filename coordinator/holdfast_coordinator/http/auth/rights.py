@@ -106,6 +106,11 @@ ROUTE_ACCESS_RULES: Final[dict[str, AccessRule]] = {
     "POST /v1/records/import": AccessRule(
         AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.FORCE, is_batch=True
     ),
+    # Any refused acquire shows the seal too.
+    "GET /v1/move": _AUTHENTICATED_RULE,
+    "POST /v1/move": AccessRule(
+        AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.FORCE
+    ),
     "GET /v1/history": _READ_KEY_RULE,
     "POST /v1/history/read": _READ_KEY_RULE,
     # An export's hash chain covers every record, so it cannot be filtered by key.

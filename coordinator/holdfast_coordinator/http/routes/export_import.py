@@ -1,4 +1,4 @@
-"""Endpoints that export and import `once` records, and manage the verification periods that follow possible record loss."""
+"""Endpoints that export and import `once` records, and manage moves and the verification periods that follow a loss."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from holdfast import wire
-from holdfast.protocol import bodies, record_calls
+from holdfast.protocol import bodies, queries, record_calls
 from holdfast.protocol.problems import bad_request
 from holdfast.protocol.views import (
     ImportedView,
+    MoveView,
     PeriodsView,
     RecordPageView,
     VerificationChangedView,
 )
 from holdfast.table.formats.codec import encode_operation
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
-from holdfast.table.outcomes import Imported, VerificationChanged
+from holdfast.table.outcomes import Imported, MoveInForce, VerificationChanged
 from holdfast.table.queries.scanning import KeyPageScan
 from holdfast.table.redis.redis_keys import DATABASE_PREFIX
 from holdfast_coordinator.access import Identity, Right
@@ -32,6 +33,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     define_post_route,
     fit_page,
     parse_consistency,
+    parse_query,
     read_body_rejecting_query,
 )
 
@@ -45,21 +47,24 @@ IMPORT_BYTES_MAX: Final = 2 * wire.BODY_BYTES_MAX
 _decode_verification: Final = bodies.Decoder(bodies.SetVerificationBody).decode
 _decode_read: Final = bodies.Decoder(bodies.ReadRecordsBody).decode
 _decode_import: Final = bodies.Decoder(bodies.ImportRecordsBody).decode
+_decode_move: Final = bodies.Decoder(bodies.ChangeMoveBody).decode
 
 
 class RecordHandlers:
-    """HTTP handlers that show and change verification periods, and that export and import records."""
+    """HTTP handlers that show and change verification periods and the state of a move, and that export and import records."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
 
     def routes(self) -> list[web.RouteDef]:
-        """Return the HTTP routes for verification periods and records."""
+        """Return the HTTP routes for verification periods, records and moves."""
         return [
             web.get("/v1/verification", self.list_periods),
             define_post_route("/v1/verification", self.set_verification),
             define_post_route("/v1/records/read", self.read_records),
             define_post_route("/v1/records/import", self.import_records),
+            web.get("/v1/move", self.read_move),
+            define_post_route("/v1/move", self.change_move),
         ]
 
     async def list_periods(self, request: web.Request) -> web.Response:
@@ -129,6 +134,22 @@ class RecordHandlers:
         imported = await self._context.submit(identity, operation, Imported)
         view = ImportedView(list(imported.outcomes), imported.floor)
         return build_response(request, view)
+
+    async def read_move(self, request: web.Request) -> web.Response:
+        """Respond with the state of the cluster's latest move."""
+        parse_query(request, queries.NO_PARAMETERS)
+        machine = await self._context.wait_for_linearizable_read()
+        return build_response(request, MoveView(machine.state.move))
+
+    async def change_move(self, request: web.Request) -> web.Response:
+        """Change the state of the cluster's move if it is the expected one, which may set or lift the seal."""
+        body = await read_body_rejecting_query(request, _decode_move)
+        operation = record_calls.parse_move_request(body)
+        new, audited = operation.new, get_audit_fields(request)
+        audited.update(operator=new.operator, move=new.id, stage=new.stage, other=new.other)
+        in_force = await self._context.submit(get_identity(request), operation, MoveInForce)
+        audited.update(is_in_force=in_force.move == new)
+        return build_response(request, MoveView(in_force.move))
 
 
 _DATABASE: Final = re.compile(rf"{DATABASE_PREFIX}[1-9][0-9]*")

@@ -89,6 +89,11 @@ WHO: dict[str, tuple[Any, dict[str, Any]]] = {
         {"everything"},
         {"json": {"records": [], "floor": 0, "operator": "Ada", "prefix": "mine/"}},
     ),
+    "GET /v1/move": (ALL, {}),
+    "POST /v1/move": (
+        {"everything"},
+        {"json": {"new": {"id": "a", "stage": "called_off", "other": "b", "operator": "Ada"}}},
+    ),
     "GET /v1/history": (READERS, {"params": LOCK}),
     "POST /v1/history/read": (READERS, {"json": LOCK}),
     "GET /v1/history/export": ({"auditor", "backup", "everything"}, {}),
