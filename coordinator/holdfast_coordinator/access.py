@@ -96,6 +96,16 @@ class Identity:
         """Return whether this identity has the permission for every possible key."""
         return self.rights.get(right) == ("",)
 
+    def find_tenant_prefixes(self) -> tuple[str, ...] | None:
+        """Return the prefixes to which this identity's counts are limited, or None if it sees those of the whole cluster.
+
+        They are the prefixes that it may read or, without `read`, those of its other rights. An administrator is not limited, and
+        neither is an identity without any right, which exists for monitoring.
+        """
+        granted = {prefix for prefixes in self.rights.values() for prefix in prefixes}
+        own = self.rights.get(Right.READ) or tuple(sorted(granted))
+        return None if Right.ADMIN in self.rights or not own or "" in own else own
+
     def covers(self, other: Identity) -> bool:
         """Return whether this is the same client as `other`, with at least its permissions."""
         return self.name == other.name and all(

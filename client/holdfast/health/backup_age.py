@@ -26,7 +26,8 @@ def check_backups(poll: ClusterPoll) -> list[Finding]:
     if newest is None:
         return []
     if (age_ms := newest.backups.age_ms) is None:
-        if not (newest.locks.grants_total or newest.locks.done or newest.locks.in_doubt):
+        is_used = newest.locks.grants_total or newest.locks.done or newest.locks.in_doubt
+        if not (is_used or newest.caller.tenant):  # a tenant is not told whether it is used
             return [Finding(CHECK, "ok", (), "there is no backup yet, and nothing to lose")]
         seen = "no verified backup of this cluster has been recorded"
         return [Finding(CHECK, "warning", (), seen, ADVICE)]

@@ -64,7 +64,8 @@ def check_limits(poll: ClusterPoll) -> list[Finding]:
         for each in view.usage
         if each.kind == "node" and _is_nearly_full(each.used, each.maximum)
     ]
-    seen = f"every limit is less than {USAGE_PERCENT_WARNING} % used"
+    limit = "quota of your prefixes" if newest.caller.tenant else "limit"
+    seen = f"every {limit} is less than {USAGE_PERCENT_WARNING} % used"
     return findings or [Finding("limits", "ok", tuple(view.node for view in reports), seen)]
 
 

@@ -906,7 +906,8 @@ paths:
       summary: Get this node's diagnostic report.
       description: |
         Reports the version, clock, disk, certificates, and the settings that must match on all nodes. `holdfast doctor` compares the
-        reports of all nodes. The report contains no keys, owners or secrets.
+        reports of all nodes. The report contains no keys, owners or secrets. For an identity that is limited to prefixes, it counts
+        only the keys under these.
       responses:
         "200":
           description: The report of this node.
@@ -2897,7 +2898,7 @@ components:
       description: The diagnostic report of one node, returned by `GET /v1/cluster/node`.
       type: object
       additionalProperties: true
-      required: [cluster, cluster_id, node, version, format_levels, leader, term, ready, lag_ms, commit_index, applied_index, leader_changes, clock_us, boot, stalls, peers, syncs, timing, backlog, throttle, storage, certificates, settings, locks, doubts, reconcilers, backups, limits, redis_databases, usage, history, config, incarnation, members, directories, refused_directories]
+      required: [cluster, cluster_id, node, version, format_levels, leader, term, ready, lag_ms, commit_index, applied_index, leader_changes, clock_us, boot, stalls, peers, syncs, timing, backlog, throttle, storage, certificates, settings, locks, doubts, reconcilers, backups, limits, redis_databases, usage, history, config, incarnation, members, directories, refused_directories, caller]
       properties:
         cluster: {type: string}
         cluster_id: {oneOf: [{$ref: '#/components/schemas/ClusterId'}, {type: 'null'}], description: The id that tells clusters of the same name apart. Null until the cluster's first session.}
@@ -3147,6 +3148,19 @@ components:
         members: {$ref: '#/components/schemas/MemberList'}
         directories: {type: array, items: {type: string}, description: 'The ids of this node''s data directory, and of those that it knows of other members.'}
         refused_directories: {type: object, additionalProperties: {type: string, x-extensible-enum: [rolled back, another data directory]}, description: 'The members whose data directory this node refuses, by name; the node itself if it was rolled back.'}
+        caller:
+          description: What the identity that has asked for a report may see and change.
+          type: object
+          additionalProperties: true
+          required: [tenant, admin, force_prefixes]
+          properties:
+            tenant:
+              type: boolean
+              description: |-
+                Whether it is limited to key prefixes. If so, `locks`, `doubts`, `reconcilers` and `usage` cover only those prefixes, and
+                the totals and the figures on done keys, attempts and bytes in `locks` are 0.
+            admin: {type: boolean}
+            force_prefixes: {type: array, items: {type: string}, description: The prefixes for which it has the right `force`.}
     LockOrPage:
       description: A `Lock` or a `LockPage`.
       type: object

@@ -80,6 +80,8 @@ def counter_rate(
     for url, report in now.items():
         earlier = before.get(url)
         if isinstance(report, holdfast.NodeReport) and isinstance(earlier, holdfast.NodeReport):
+            if view_of(report).caller.tenant:
+                return None  # the counters are not kept by prefix
             seconds = report.clock - earlier.clock
             more = read(view_of(report).locks) - read(view_of(earlier).locks)
             if seconds > 0 and more >= 0:  # otherwise the node restarted and has not caught up

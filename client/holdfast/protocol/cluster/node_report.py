@@ -278,6 +278,18 @@ class RedisDatabasesView(msgspec.Struct, frozen=True):
     """The numbers that this node has recently served. Empty while they are separate."""
 
 
+class CallerView(msgspec.Struct, frozen=True):
+    """What the identity that has asked for a report may see and change."""
+
+    tenant: bool = False
+    """Whether it is limited to key prefixes. If so, `locks`, `doubts`, `reconcilers` and `usage` cover only those prefixes, and
+    the totals and the figures on done keys, attempts and bytes in `locks` are 0.
+    """
+    admin: bool = False
+    force_prefixes: list[str] = []
+    """The prefixes for which it has the right `force`."""
+
+
 class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     """The diagnostic report of one node, returned by `GET /v1/cluster/node`."""
 
@@ -328,6 +340,7 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     """The ids of this node's data directory, and of those that it knows of other members."""
     refused_directories: dict[str, _Refusal]
     """The members whose data directory this node refuses, by name; the node itself if it was rolled back."""
+    caller: CallerView = msgspec.field(default_factory=CallerView)
 
 
 wire.prepare_structs(*globals().values())

@@ -6,6 +6,7 @@ the summary describes the start of the scan, even if log entries are applied bet
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
@@ -19,7 +20,8 @@ KEYS_PER_STEP: Final = 5_000
 class DoubtScan:
     """An incremental count of a lock table's in-doubt and pending keys. Call `step` until it returns the summary."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, includes: Callable[[str], bool] | None = None) -> None:
+        self._includes = includes
         self._rest = [*state.closures.values(), *state.recoveries.values()]
         self._now_ms, self._wall_ms = state.cluster_time_ms, state.wall_ms
         self._summary = DoubtSummary(0, 0, 0, 0 if state.level >= DOUBT_DETAILS_LEVEL else None)
@@ -30,7 +32,7 @@ class DoubtScan:
         in_doubt, overdue, pending = before.in_doubt, before.overdue, before.pending
         ages_ms = [before.oldest_age_ms or 0]
         for closure in self._rest[-KEYS_PER_STEP:]:
-            if closure.by != "in_doubt":
+            if closure.by != "in_doubt" or (self._includes and not self._includes(closure.key)):
                 continue
             details = closure.details
             if details is None:

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from aiohttp import hdrs, web
 
 from holdfast.once.heartbeat import PLACEHOLDER
 from holdfast.protocol import bodies, operations, queries, views
-from holdfast.protocol.cluster.node_report import Heartbeat, NodeReportView, ReconcilerSummary
+from holdfast.protocol.cluster.node_report import (
+    Heartbeat,
+    LockCountsView,
+    NodeReportView,
+    ReconcilerSummary,
+)
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.wire import Code
 from holdfast_coordinator.access import Identity, Right
@@ -25,6 +31,7 @@ from holdfast_coordinator.http.routes.handler_context import (
 from holdfast_coordinator.http.routes.limits import LimitHandlers
 from holdfast_coordinator.http.routes.report_views import build_cluster_view, build_node_report_view
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
+from holdfast_coordinator.http.server.tenant_monitor import TableSummary
 from holdfast_coordinator.node.diagnostics.readiness import why_not_ready
 
 if TYPE_CHECKING:
@@ -138,24 +145,41 @@ class ClusterHandlers:
         )
 
     async def get_metrics(self, request: web.Request) -> web.Response:
-        """Respond with the node's Prometheus metrics."""
+        """Respond with the node's Prometheus metrics. Of the lock table, a tenant gets only its own counts."""
+        prefixes = get_identity(request).find_tenant_prefixes()
+        own = None if prefixes is None else await self._context.tenants.read_summary(prefixes)
         backups = await self._context.backups.read_age()
         self._context.metrics.backups = backups if self._context.node.is_ready else None
         self._context.metrics.doubts = await self._context.doubts.read_summary()
         self._context.metrics.reconcilers = await self._context.reconcilers.read_summary()
         await self._context.node.table_for_diagnostics()  # the collectors read the lock table
         accept = request.headers.get(hdrs.ACCEPT, "")
-        body, content_type = self._context.metrics.render(accept)
+        body, content_type = self._context.metrics.render(accept, own)
         return web.Response(body=body, headers={"Content-Type": content_type})
 
 
 async def read_node_report(context: HandlerContext, identity: Identity) -> NodeReportView:
     """Return this node's diagnostic report, read while no log entry is partly applied."""
     backups = await context.backups.read_age()
-    doubts = await context.doubts.read_summary()
-    reconcilers = _hide_unreadable_templates(await context.reconcilers.read_summary(), identity)
+    prefixes = identity.find_tenant_prefixes()
+    if prefixes is None:
+        summary = await _summarize_whole_table(context)
+    else:
+        summary = await context.tenants.read_summary(prefixes)
+    summary = summary._replace(
+        reconcilers=_hide_unreadable_templates(summary.reconcilers, identity)
+    )
     machine = await context.node.table_for_diagnostics()
-    return build_node_report_view(context, machine, doubts, reconcilers, backups)
+    return build_node_report_view(context, machine, summary, backups, identity)
+
+
+async def _summarize_whole_table(context: HandlerContext) -> TableSummary:
+    doubts = await context.doubts.read_summary()
+    reconcilers = await context.reconcilers.read_summary()
+    counts = (await context.node.table_for_diagnostics()).counts()
+    locks = LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__))
+    locks = msgspec.structs.replace(locks, in_doubt=doubts.in_doubt)
+    return TableSummary(locks, doubts, reconcilers)
 
 
 def _hide_unreadable_templates(summary: ReconcilerSummary, identity: Identity) -> ReconcilerSummary:

@@ -35,6 +35,7 @@ from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.http.server.backup_monitor import BackupMonitor
 from holdfast_coordinator.http.server.doubt_monitor import DoubtMonitor
 from holdfast_coordinator.http.server.reconciler_monitor import ReconcilerMonitor
+from holdfast_coordinator.http.server.tenant_monitor import TenantMonitors
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 from holdfast_coordinator.node.diagnostics.usage import label_quotas
 from holdfast_coordinator.node.submissions import FutureSubmission
@@ -89,12 +90,14 @@ class HandlerContext:
     backups: BackupMonitor = field(init=False)
     doubts: DoubtMonitor = field(init=False)
     reconcilers: ReconcilerMonitor = field(init=False)
+    tenants: TenantMonitors = field(init=False)
     _configured_labels: Mapping[str, str] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
         self.backups = BackupMonitor(self.node, self.time_slices, self.metrics.now)
         self.doubts = DoubtMonitor(self.node, self.time_slices, self.metrics.now)
         self.reconcilers = ReconcilerMonitor(self.node, self.time_slices, self.metrics.now)
+        self.tenants = TenantMonitors(self.node, self.time_slices, self.metrics.now)
 
     def follow_limits(self) -> None:
         """Refresh this context's copy of the lock table's limits. Call this method after each applied log entry."""

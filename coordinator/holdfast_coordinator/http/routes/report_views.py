@@ -8,20 +8,21 @@ import msgspec
 
 from holdfast.protocol.cluster.node_report import (
     BackupSummary,
+    CallerView,
     ConfigView,
     FormatLevelsView,
     IncarnationView,
     LimitsView,
-    LockCountsView,
+    LimitUsage,
     NodeReportView,
-    ReconcilerSummary,
     RedisDatabasesView,
     StorageView,
 )
 from holdfast.protocol.views import ClusterView, MemberView
 from holdfast.table.incarnations import incarnation_of
 from holdfast.table.limits.definitions import hash_limits
-from holdfast.wire import DoubtSummary
+from holdfast_coordinator.access import Identity, Right
+from holdfast_coordinator.http.server.tenant_monitor import TableSummary, covers_any
 from holdfast_coordinator.node.diagnostics import usage
 
 if TYPE_CHECKING:
@@ -33,17 +34,16 @@ if TYPE_CHECKING:
 def build_node_report_view(
     context: HandlerContext,
     machine: Machine,
-    doubts: DoubtSummary,
-    reconcilers: ReconcilerSummary,
+    summary: TableSummary,
     backups: BackupSummary,
+    identity: Identity,
 ) -> NodeReportView:
-    """Combine a node's Raft status, health data and lock counts into its diagnostic report."""
-    node, metrics = context.node, context.metrics
+    """Combine a node's Raft status, health data and lock counts into its diagnostic report for `identity`."""
+    node, prefixes = context.node, identity.find_tenant_prefixes()
     status, report = node.status(), node.diagnostic_report()
-    vitals, counts, limits = report.vitals, machine.counts(), machine.state.limits
+    vitals, limits = report.vitals, machine.state.limits
     storage, outdated = status.storage, list(vitals.find_outdated_limits(machine))
     levels = (report.format_level, report.format_level_min, report.format_level_max)
-    locks = LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__))
     return NodeReportView(
         cluster=status.cluster,
         cluster_id=machine.state.cluster_id,
@@ -79,9 +79,9 @@ def build_node_report_view(
         ),
         certificates=list(vitals.certificates),
         settings={"limits": hash_limits(limits).hex(), **vitals.settings},
-        locks=msgspec.structs.replace(locks, in_doubt=doubts.in_doubt),
-        doubts=doubts,
-        reconcilers=reconcilers,
+        locks=summary.locks,
+        doubts=summary.doubts,
+        reconcilers=summary.reconcilers,
         backups=backups,
         limits=LimitsView(
             limits.done_max,
@@ -92,7 +92,7 @@ def build_node_report_view(
         redis_databases=RedisDatabasesView("separate", [])
         if machine.state.redis.has_separate_databases
         else RedisDatabasesView("shared", list(vitals.shared_redis_databases)),
-        usage=metrics.measure_limit_usage(machine),
+        usage=_measure_usage(context, machine, prefixes),
         history=usage.measure_history(machine, vitals.history),
         config=ConfigView(
             outdated, vitals.was_reload_refused, vitals.has_secondary_secret, vitals.config_concerns
@@ -101,7 +101,29 @@ def build_node_report_view(
         members=_build_member_views(status),
         directories=list(storage.directories),
         refused_directories=dict(storage.refused_directories),
+        caller=CallerView(
+            tenant=prefixes is not None,
+            admin=identity.has_right_on_any_key(Right.ADMIN),
+            force_prefixes=list(identity.rights.get(Right.FORCE, ())),
+        ),
     )
+
+
+def _measure_usage(
+    context: HandlerContext, machine: Machine, prefixes: tuple[str, ...] | None
+) -> list[LimitUsage]:
+    """Return the usage of all limits or, for a tenant with `prefixes`, that of the quotas within them."""
+    measured = context.metrics.measure_limit_usage(machine)
+    if prefixes is None:
+        return measured
+    labels = usage.label_quotas(machine.limits.quotas, context.metrics.quota_labels)
+    own = {
+        usage.format_quota_limit(kind, labels[quota.name])
+        for quota in machine.limits.quotas
+        if quota.prefix is not None and covers_any(prefixes, quota.prefix)
+        for kind in usage.QUOTA_KINDS
+    }
+    return [each for each in measured if each.limit in own]
 
 
 def _build_member_views(status: ClusterStatus) -> list[MemberView]:

@@ -22,7 +22,12 @@ from prometheus_client.utils import floatToGoString
 
 from holdfast import wire
 from holdfast._version import __version__
-from holdfast.protocol.cluster.node_report import BackupSummary, LimitUsage, ReconcilerSummary
+from holdfast.protocol.cluster.node_report import (
+    BackupSummary,
+    LimitUsage,
+    LockCountsView,
+    ReconcilerSummary,
+)
 from holdfast.table.once.succession import is_replacing_another
 from holdfast.wire import DoubtSummary
 from holdfast_coordinator.node.diagnostics import peer_trouble, usage
@@ -33,7 +38,8 @@ if TYPE_CHECKING:
 
     from prometheus_client.metrics_core import Metric
 
-    from holdfast.table.machine import Machine
+    from holdfast.table.machine import LockTableStatistics, Machine
+    from holdfast_coordinator.http.server.tenant_monitor import TableSummary
     from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
     from holdfast_coordinator.node.types import ClusterStatus, NodePort
 
@@ -218,15 +224,23 @@ class Metrics:
         """Count an event watch that the node terminated."""
         self._watches_ended.labels(reason).inc()
 
-    def render(self, accept: str) -> tuple[bytes, str]:
-        """Return the encoded metrics and their content type, in the format that the Accept header prefers."""
+    def render(self, accept: str, tenant: TableSummary | None = None) -> tuple[bytes, str]:
+        """Return the encoded metrics and their content type, in the format that the Accept header prefers.
+
+        With `tenant`, its counts replace all metrics of the lock table and of the requests.
+        """
         names = [*_REQUEST_LIMIT_NAMES, *(name for each in self.usage_sources for name in each())]
         if self._node is not None:
             names += usage.list_limit_values(self._node.machine.limits)
         for name in names:  # start each series at zero, including those of a new quota
             self._limits_reached.labels(usage.hide_tenant(name, self.quota_labels))
         encoder, content_type = choose_encoder(accept)
-        return encoder(self.registry), content_type
+        if tenant is None:
+            return encoder(self.registry), content_type
+        is_damaged = self._node is not None and self._node.is_damaged
+        own = CollectorRegistry(auto_describe=False)
+        own.register(_TenantMetricsCollector(self.registry, None if is_damaged else tenant))
+        return encoder(own), content_type
 
 
 _WITHOUT_LOCK_TABLE: Final = tuple(
@@ -237,6 +251,24 @@ _WITHOUT_LOCK_TABLE: Final = tuple(
     )
 )
 """The prefixes of the metrics that a damaged node still reports. The others would describe an empty lock table."""
+
+
+class _TenantMetricsCollector(Collector):
+    """A Prometheus collector of the node's health, and of a tenant's own counts unless they are unknown."""
+
+    def __init__(self, registry: CollectorRegistry, summary: TableSummary | None) -> None:
+        self._registry = registry
+        self._summary = summary
+
+    def collect(self) -> Iterator[Metric]:
+        for family in self._registry.collect():
+            if family.name.startswith(_WITHOUT_LOCK_TABLE):
+                yield family
+        if self._summary is not None:
+            locks, doubts, reconcilers = self._summary
+            yield from _collect_lock_counts(locks)
+            yield from _collect_closed_key_metrics(locks.delayed, None, doubts)
+            yield from (GaugeMetricFamily(*each) for each in reconcilers.list_gauges())
 
 
 class _NodeMetricsCollector(Collector):
@@ -283,9 +315,6 @@ class _NodeMetricsCollector(Collector):
                 max(0, status.commit_index - status.applied_index),
             ),
             ("ready", "1 while this node is ready to serve clients.", int(self._node.is_ready)),
-            ("locks_held", "Current lock holds.", counts.holds),
-            ("waiters", "Acquire requests waiting for a lock.", counts.waiters),
-            ("sessions", "Sessions that are alive.", counts.sessions),
             ("token_last", "Most recently issued fencing token.", counts.last_token),
             (
                 "log_entries",
@@ -313,7 +342,6 @@ class _NodeMetricsCollector(Collector):
             ("history_damaged", "1 while damage to the history awaits salvage.", history.damaged),
             ("history_gaps", "Ranges of events that were lost to damage.", len(history.gaps)),
             ("checkpoints", "Keys that carry a checkpoint.", counts.checkpoints),
-            ("redis_keys", "Keys of the Redis port.", counts.redis_keys),
             ("trail_revision", "Revision of the newest event.", event_log.last_revision),
             (
                 "trail_first_revision",
@@ -340,6 +368,7 @@ class _NodeMetricsCollector(Collector):
         )
         for name, text, value in gauges:
             yield GaugeMetricFamily(f"holdfast_{name}", text, value=value)
+        yield from _collect_lock_counts(counts)
         yield from _collect_health_metrics(report.vitals)
         yield from _collect_backlog_metrics(report)
         yield from _collect_closed_key_metrics(counts.delayed, counts.done, self._metrics.doubts)
@@ -444,9 +473,23 @@ def _collect_loss_metrics(machine: Machine) -> Iterator[Metric]:
     yield CounterMetricFamily("holdfast_stray_sessions", text, state.stray_sessions)
 
 
-def _collect_closed_key_metrics(delayed: int, done: int, doubts: DoubtSummary) -> Iterator[Metric]:
+def _collect_lock_counts(counts: LockTableStatistics | LockCountsView) -> Iterator[Metric]:
+    for name, text, value in (
+        ("locks_held", "Current lock holds.", counts.holds),
+        ("waiters", "Acquire requests waiting for a lock.", counts.waiters),
+        ("sessions", "Sessions that are alive.", counts.sessions),
+        ("redis_keys", "Keys of the Redis port.", counts.redis_keys),
+    ):
+        yield GaugeMetricFamily(f"holdfast_{name}", text, value=value)
+
+
+def _collect_closed_key_metrics(
+    delayed: int, done: int | None, doubts: DoubtSummary
+) -> Iterator[Metric]:
     """Yield gauges for the numbers of delayed, in-doubt, pending and done keys, and the oldest in-doubt key's age if known."""
-    by = {"delay": delayed, "in_doubt": doubts.in_doubt, "pending": doubts.pending, "done": done}
+    by = {"delay": delayed, "in_doubt": doubts.in_doubt, "pending": doubts.pending}
+    if done is not None:
+        by["done"] = done
     text = "Closed keys, by reason. A pending key is in doubt once it is overdue."
     yield _build_labelled(GaugeMetricFamily, "closed_keys", text, "by", by.items())
     if doubts.oldest_age_ms is not None or not doubts.in_doubt:

@@ -12,6 +12,8 @@ from holdfast.wire import HEARTBEAT_OWNER_PREFIX
 from holdfast_coordinator.http.server.doubt_monitor import SummaryMonitor
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from holdfast.table.state import State
 
 
@@ -19,9 +21,13 @@ class ReconcilerScan:
     """An incremental scan that finds the reconcilers (workers that resolve in-doubt keys), and the keys that none handles.
 
     `counts` keeps the last count of those keys for the next scan, which reuses it if no key and no template has changed.
+    If `includes` is given, only the keys that it accepts are counted.
     """
 
-    def __init__(self, state: State, counts: dict[object, int]) -> None:
+    def __init__(
+        self, state: State, counts: dict[object, int], includes: Callable[[str], bool] | None = None
+    ) -> None:
+        self._includes = includes
         self._counts = counts
         self._version = state.event_log.last_revision, state.last_token, len(state.closures)
         self._sessions = list(state.sessions.values())
@@ -51,6 +57,7 @@ class ReconcilerScan:
         self._uncovered += sum(
             each.by == "in_doubt" and each.digest is not None and not self._is_covered(each.key)
             for each in self._closures[-count:]
+            if self._includes is None or self._includes(each.key)
         )
         del self._closures[-count:]
         if self._closures:

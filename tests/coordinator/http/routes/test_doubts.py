@@ -324,17 +324,13 @@ async def test_doctor_warns_of_a_pending_key_only_once_it_is_overdue(caller, nod
     ) in (await run(caller, "doctor")).stdout
 
 
-@pytest.mark.parametrize(
-    ("who", "note"),
-    [("worker", "needs the right `read`"), ("neighbour", "0 of them could be listed")],
-)
-async def test_status_counts_doubts_that_its_identity_may_not_read(serve, node, who, note):
+async def test_status_counts_doubts_for_an_administrator_that_may_not_read_them(serve, node):
     caller = await serve(node, access=ACCESS)
     await fail(node, "pay/1")
-    result = await run(caller, "status", who=who)
+    result = await run(caller, "status", who="worker")
     assert result.exit_code == 0
     assert "1 key is in doubt" in result.stdout
-    assert note in result.stdout
+    assert "needs the right `read`" in result.stdout
     assert "pay/1" not in result.stdout
 
 

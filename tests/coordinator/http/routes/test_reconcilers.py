@@ -163,7 +163,7 @@ async def test_rights_below_a_prefix_suffice_and_only_its_readers_see_the_templa
     await make_pass(caller, PAYMENTS, token=credential("shop"))
     pass_seconds(node, 700)
     assert await read_summary(caller, "shop") == ({"pay/{}/collect": 700}, 0)
-    assert await read_summary(caller, "neighbour") == ({None: 700}, 0)
+    assert await read_summary(caller, "neighbour") == ({}, 0)
     for path in ("/v1/cluster/findings", "/metrics"):
         assert b"pay/" not in (await caller.send("GET", path, headers=bearer("neighbour"))).raw
 
