@@ -22,7 +22,7 @@ RECORDS_PER_IMPORT_MAX: Final = 500
 
 HIGH_FLOOR_ADVICE: Final = (
     "an import takes no fence floor above 2^52. Between clusters, use `holdfast backup` and `holdfast restore` instead. For "
-    "other stores, raise the new store's fences first, and copy the records without their floor: see "
+    "other stores, raise the new store's fences first, and use `holdfast move`: see "
     "docs/operations/moving-records.md, 'A fence floor that is too high'"
 )
 """The reason and the remedy for a floor above `wire.IMPORTED_FLOOR_MAX`, which both the export and the import give."""

@@ -67,7 +67,7 @@ _COMMANDS_BY_TASK: Final = {
     "Run a command under a lock": "lock once elect",
     "Inspect and release locks": "ls show explain watch history ui force",
     "Finish work in doubt, and keep its records": "closed reconcile resolve verification records",
-    "Choose and check a store": "capabilities sql-schema doctor",
+    "Choose, check and change a store": "capabilities sql-schema doctor move unseal",
     "Set up a cluster": "init config credential serve found",
     "Operate a cluster": "status reload limits members step-down",
     "Back up and repair a cluster": "backup restore replace-node journal snapshot",

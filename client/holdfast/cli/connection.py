@@ -35,11 +35,14 @@ ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://1
 REQUEST_TIMEOUT_SECONDS: Final = 5.0
 """Timeout of a command's request: long enough for a leader election, short enough not to look hung."""
 
-_STORE_CREATING_COMMANDS: Final = ("lock", "once", "elect", "import", "start")
-"""The commands that may create a SQL store. `records import` and `verification start` prepare one for its first workers."""
+_STORE_CREATING_COMMANDS: Final = ("lock", "once", "elect", "import", "start", "move", "unseal")
+"""The commands that may create a SQL store, or that look for it themselves. `records import`, `verification start` and `move`
+prepare one for its first workers."""
 
 _CREDENTIALS_META_KEY: Final = "holdfast.cli.credentials"
 """The key under which the credential options are stored in click's `Context.meta`."""
+_TARGET_META_KEY: Final = "holdfast.cli.target_credentials"
+_TARGET_PREFIX: Final = "target_"
 
 _CREDENTIAL_OPTIONS: Final = (
     ("--ca", "ca_file", ENV_CA_FILE, "PEM file with the CA certificates that verify the nodes."),
@@ -52,21 +55,8 @@ _CREDENTIAL_OPTIONS: Final = (
 def endpoints_option[CommandFunction: Callable[..., object]](
     command: CommandFunction,
 ) -> CommandFunction:
-    """Add `--endpoints` and the TLS and credential options to a command.
-
-    There is no option for the bearer token itself, because every user of a machine can read a process's arguments.
-    """
-    for name, keyword, variable, help_text in reversed(_CREDENTIAL_OPTIONS):
-        command = click.option(
-            name,
-            keyword,
-            envvar=variable,
-            show_envvar=True,
-            type=click.Path(exists=True, dir_okay=False),
-            expose_value=False,
-            callback=_record_credential,
-            help=help_text,
-        )(command)
+    """Add `--endpoints` and the TLS and credential options to a command."""
+    command = credential_options(command)
     return click.option(
         "--endpoints",
         envvar="HOLDFAST_ENDPOINTS",
@@ -78,9 +68,49 @@ def endpoints_option[CommandFunction: Callable[..., object]](
     )(command)
 
 
+def credential_options[CommandFunction: Callable[..., object]](
+    command: CommandFunction,
+) -> CommandFunction:
+    """Add the TLS and credential options to a command.
+
+    There is no option for the bearer token itself, because every user of a machine can read a process's arguments.
+    """
+    for name, keyword, variable, help_text in reversed(_CREDENTIAL_OPTIONS):
+        command = _define_file_option(name, keyword, variable, help_text)(command)
+    return command
+
+
+def target_credential_options[CommandFunction: Callable[..., object]](
+    command: CommandFunction,
+) -> CommandFunction:
+    """Add the TLS and credential options for a second cluster to a command."""
+    for name, keyword, _, _ in reversed(_CREDENTIAL_OPTIONS):
+        help_text = f"Like {name}, for a TARGET with credentials of its own."
+        option = f"--target-{name.removeprefix('--')}"
+        command = _define_file_option(option, _TARGET_PREFIX + keyword, None, help_text)(command)
+    return command
+
+
+def _define_file_option[CommandFunction: Callable[..., object]](
+    name: str, keyword: str, variable: str | None, help_text: str
+) -> Callable[[CommandFunction], CommandFunction]:
+    return click.option(
+        name,
+        keyword,
+        envvar=variable,
+        show_envvar=variable is not None,
+        type=click.Path(exists=True, dir_okay=False),
+        expose_value=False,
+        callback=_record_credential,
+        help=help_text,
+    )
+
+
 def _record_credential(context: click.Context, option: click.Parameter, value: str | None) -> None:
-    if option.name is not None:
-        context.meta.setdefault(_CREDENTIALS_META_KEY, {})[option.name] = value
+    if option.name is not None and value is not None:
+        keyword = option.name.removeprefix(_TARGET_PREFIX)
+        group = _CREDENTIALS_META_KEY if keyword == option.name else _TARGET_META_KEY
+        context.meta.setdefault(group, {})[keyword] = value
 
 
 def require_intended_endpoints(endpoints: str) -> None:
@@ -97,9 +127,19 @@ def require_intended_endpoints(endpoints: str) -> None:
 
 def load_credentials() -> Credentials:
     """Load the credentials given to the current command, or exit if one of their files is unusable."""
-    credentials = click.get_current_context().meta.get(_CREDENTIALS_META_KEY, {})
+    files = click.get_current_context().meta.get(_CREDENTIALS_META_KEY, {})
+    return _build_credentials_or_exit(os.environ.get(ENV_BEARER), files)
+
+
+def load_target_credentials() -> Credentials | None:
+    """Load the credentials of a second cluster, which take nothing from those of the first. Return None if none is given."""
+    files = click.get_current_context().meta.get(_TARGET_META_KEY)
+    return None if files is None else _build_credentials_or_exit(None, files)
+
+
+def _build_credentials_or_exit(token: str | None, files: dict[str, str]) -> Credentials:
     try:
-        return build_credentials(token=os.environ.get(ENV_BEARER), **credentials)
+        return build_credentials(token=token, **files)
     except ValueError as error:
         fail(str(error), exit_codes.USAGE)
 
@@ -111,29 +151,38 @@ def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> h
     return client
 
 
-def connect_blocking(endpoints: str) -> holdfast.Client:
-    """Create a blocking client for `endpoints`, or exit if the address is invalid, in-memory, or a missing SQL store."""
-    return _create_client(holdfast.connect_sync, endpoints)
+def connect_blocking(
+    endpoints: str, argument: str = "--endpoints", credentials: Credentials | None = None
+) -> holdfast.Client:
+    """Create a blocking client for `endpoints`, or exit if the address is invalid, in-memory, or a missing SQL store.
+
+    Messages call the address `argument`. `credentials` replaces those of the command.
+    """
+    return _create_client(holdfast.connect_sync, endpoints, argument, credentials)
 
 
 def _create_client[Result](
-    create: Callable[..., Result], endpoints: str, **options: object
+    create: Callable[..., Result],
+    endpoints: str,
+    argument: str = "--endpoints",
+    credentials: Credentials | None = None,
+    **options: object,
 ) -> Result:
     require_intended_endpoints(endpoints)
     if endpoints.strip().startswith("memory:"):
         fail(
-            "--endpoints: in-memory locks are invisible to other processes; use a shared store such as sqlite:////path/locks.db",
+            f"{argument}: in-memory locks are invisible to other processes; use a shared store such as sqlite:////path/locks.db",
             exit_codes.USAGE,
         )
     if click.get_current_context().command.name not in _STORE_CREATING_COMMANDS:
         require_existing_store(endpoints)
-    _refuse_missing_relative_file(endpoints)
+    _refuse_missing_relative_file(endpoints, argument)
     try:
         is_cluster = parse_store_address(endpoints) is None
-        credentials = load_credentials() if is_cluster else Credentials()
+        credentials = (credentials or load_credentials()) if is_cluster else Credentials()
         return create(endpoints, timeout=REQUEST_TIMEOUT_SECONDS, **options, **credentials.keywords)
     except (ValueError, ModuleNotFoundError, holdfast.HoldfastError) as error:
-        fail(f"--endpoints: {error}", exit_codes.USAGE)
+        fail(f"{argument}: {error}", exit_codes.USAGE)
 
 
 def require_cluster_address(endpoints: str) -> None:
@@ -169,19 +218,19 @@ def find_store_file(endpoints: str) -> Path | None:
     return None if address is None else Path(read_sqlite_path(address.url))
 
 
-def _refuse_missing_relative_file(endpoints: str) -> None:
+def _refuse_missing_relative_file(endpoints: str, argument: str = "--endpoints") -> None:
     """Exit if `endpoints` is a relative SQLite path that leads to no file. The client's first call would be refused."""
     file = find_store_file(endpoints)
     address = None if file is None or file.exists() else parse_store_address(endpoints)
     if address is not None and address.creation_refusal is not None:
-        fail(f"--endpoints: {address.creation_refusal}", exit_codes.USAGE)
+        fail(f"{argument}: {address.creation_refusal}", exit_codes.USAGE)
 
 
-def require_existing_store(endpoints: str) -> None:
+def require_existing_store(endpoints: str, argument: str = "--endpoints") -> None:
     """Exit if `endpoints` names a SQL store that does not exist or lacks tables. Connecting would create or migrate them."""
     if (file := find_store_file(endpoints)) is not None and not file.exists():
         fail(
-            f"--endpoints: there is no file {file}; check the path (an absolute one has four slashes: sqlite:////var/locks.db)",
+            f"{argument}: there is no file {file}; check the path (an absolute one has four slashes: sqlite:////var/locks.db)",
             exit_codes.USAGE,
         )
     store = probe_store(endpoints)
@@ -189,7 +238,7 @@ def require_existing_store(endpoints: str) -> None:
         fail(lack, exit_codes.FAILED)
     if store and not store.found:
         fail(
-            f"--endpoints: there is no store in {mask_passwords(endpoints)}; check the address, or create the store with "
+            f"{argument}: there is no store in {mask_passwords(endpoints)}; check the address, or create the store with "
             "`holdfast lock KEY true`",
             exit_codes.USAGE,
         )

@@ -1,4 +1,4 @@
-"""The `holdfast records` commands, which move the records of `once` from one store to another."""
+"""The `holdfast records` commands, which export the records of `once` to a file, and import such a file."""
 
 from __future__ import annotations
 
@@ -46,6 +46,8 @@ from holdfast.cli.records.record_file import (
 from holdfast.cli.records.record_transfer import (
     CLUSTER_BATCHES_IN_FLIGHT,
     RequestPool,
+    advise_on_incarnation,
+    find_restore_incarnation,
     import_blocks,
     read_pages,
 )
@@ -54,7 +56,6 @@ from holdfast.runtime.durations import format_duration
 from holdfast.runtime.wall_clock import utc_now
 from holdfast.runtime.whole_file import create_whole_file
 from holdfast.stores.address import mask_passwords
-from holdfast.table.limits.definitions import INCARNATION_BITS
 
 CONFLICTS_SHOWN_MAX: Final = 20
 
@@ -67,16 +68,16 @@ _OUTCOMES: Final[dict[ImportOutcome, str]] = {
 }
 
 
-@click.group(short_help="Move the records of `once` to another store.")
+@click.group(short_help="Export and import the records of `once`.")
 def records() -> None:
-    """Move results, digests, doubts, kept arguments and the fence floor between clusters and SQL stores.
+    """Copy results, digests, doubts, kept arguments and the fence floor between clusters and SQL stores.
 
     \b
       holdfast records export --endpoints postgresql://db/locks records.jsonl
       holdfast records import --operator ops records.jsonl
 
-    Workers on different stores do not exclude each other. Stop those of the old store, and export and import once more, before
-    you start any on the new store.
+    These commands are for files, for some of the keys, and for merging stores. They stop no worker, and workers on different
+    stores do not exclude each other. To change stores, use `holdfast move`.
     """
 
 
@@ -299,8 +300,7 @@ class _ImportReport:
 
     def print_summary(self, destination: str) -> None:
         count, conflicts = self.outcomes.total(), self.count_conflicts()
-        # The tokens of a cluster have the range of an incarnation, which a restore must exceed.
-        incarnation = (self.floor or 0) >> INCARNATION_BITS if self.is_cluster else 0
+        incarnation = find_restore_incarnation(self.floor or 0) if self.is_cluster else None
         if self.as_json:
             summary = {
                 "complete": self.is_complete,
@@ -310,7 +310,7 @@ class _ImportReport:
                 "first_conflicts": self.first_conflicts,
                 "floor": self.floor,
                 "verification_prefix": self.prefix,
-                "restore_incarnation_min": incarnation + 1 if incarnation else None,
+                "restore_incarnation_min": incarnation,
             }
             print_json(summary)
         else:
@@ -327,17 +327,14 @@ class _ImportReport:
         elif not count:
             print_warning("warning: the export has no records; check its --endpoints and --prefix")
 
-    def _format_summary(self, destination: str, incarnation: int) -> Iterator[str]:
+    def _format_summary(self, destination: str, incarnation: int | None) -> Iterator[str]:
         count = format_count(self.outcomes.total(), "record")
         yield f"{'processed' if self.is_complete else 'stopped after'} {count} for {destination}"
         for outcome, description in _OUTCOMES.items():
             if self.outcomes[outcome]:
                 yield f"  {self.outcomes[outcome]:>9,}  {description}"
         yield f"new fences are above {self.floor}"
-        if incarnation:
-            yield (
-                f"a later `holdfast restore` of this cluster needs `incarnation: {incarnation + 1}` or higher; note that in "
-                "cluster.yml, but do not change the setting now"
-            )
+        if incarnation is not None:
+            yield advise_on_incarnation(incarnation)
         length = format_duration(wire.RETAIN_MS_MAX / wire.MS_PER_SECOND)
         yield f"a verification period of {length} has begun for {periods.format_keys(self.prefix)}; see `holdfast verification`"

@@ -103,6 +103,11 @@ def _encode_line(value: msgspec.Struct) -> bytes:
     return _NOT_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], line.decode()).encode()
 
 
+def measure_record(record: PortableRecord) -> int:
+    """Return the most bytes that `record` takes as JSON."""
+    return len(_encode_line(record))
+
+
 class ExportWriter:
     """Writes exported records and their checksums to a stream. The export is complete only after `finish`."""
 

@@ -17,6 +17,7 @@ from holdfast import wire
 from holdfast.cli.output import print_warning
 from holdfast.cli.records.record_file import Block
 from holdfast.portable import RECORDS_PER_IMPORT_MAX, RECORDS_PER_PAGE_MAX, PortableRecord
+from holdfast.table.limits.definitions import INCARNATION_BITS
 
 BATCH_BYTES_MAX: Final = wire.BODY_BYTES_MAX - 4 * 1024
 """The size of a batch as JSON, which leaves room for the longest prefix and operator."""
@@ -104,13 +105,15 @@ def split_into_batches(block: Block) -> Iterator[list[PortableRecord]]:
 
 
 def import_blocks(
-    pool: RequestPool, blocks: Iterable[Block], prefix: str, operator: str
+    pool: RequestPool, blocks: Iterable[Block], prefix: str, operator: str, move: str | None = None
 ) -> Iterator[tuple[list[PortableRecord], holdfast.ImportResult]]:
     """Import blocks of records, and yield each batch with its result, in order.
 
     The first batch is sent alone, so that a wrong address or a missing permission causes only one failed request.
     """
-    send = functools.partial(pool.client.import_records, prefix=prefix, operator=operator)
+    send = functools.partial(
+        pool.client.import_records, prefix=prefix, operator=operator, move=move
+    )
     in_flight: deque[tuple[list[PortableRecord], Future[holdfast.ImportResult]]] = deque()
     queued_max = 0
     for block in blocks:
@@ -123,3 +126,17 @@ def import_blocks(
                 queued_max = 2 * pool.threads
     for sent, result in in_flight:
         yield sent, result.result()
+
+
+def find_restore_incarnation(floor: int) -> int | None:
+    """Return the lowest `incarnation` for a restore of a cluster whose fences were raised to `floor`, or None if any will do."""
+    incarnation = floor >> INCARNATION_BITS
+    return incarnation + 1 if incarnation else None
+
+
+def advise_on_incarnation(incarnation: int) -> str:
+    """Return the advice to note the `incarnation` that a later restore needs."""
+    return (
+        f"a later `holdfast restore` of this cluster needs `incarnation: {incarnation}` or higher; note that in cluster.yml, "
+        "but do not change the setting now"
+    )

@@ -1,10 +1,12 @@
-"""The probe for an existing lock store, for commands that must neither create, repair nor migrate one."""
+"""The probe for an existing lock store, for commands that must neither create, repair nor migrate one, and the store's location."""
 
 from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
+
+import sqlalchemy as sa
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
@@ -57,6 +59,18 @@ def probe_store(address: StoreAddress, file: Path | None) -> Presence | None:
         log.debug("could not look for a store in %s: %s", address.shown, error)
         return None
     return Presence(found, dialect.required_objects - found)
+
+
+def format_location(address: StoreAddress) -> str:
+    """Return the server, database and schema of `address` as a URL. It has no login and no other option, and so no secret."""
+    url = sa.make_url(address.url)
+    query = {name: url.query[name] for name in ("host", "port", "unix_socket") if name in url.query}
+    if address.schema is not None:
+        query["schema"] = address.schema
+    place = sa.URL.create(
+        url.get_backend_name(), None, None, url.host, url.port, url.database, query
+    )
+    return place.render_as_string()
 
 
 def _list_sqlite_objects(file: Path) -> frozenset[str]:

@@ -1,0 +1,173 @@
+"""The `holdfast move` command, which takes the locks and records of one store to another."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+from collections.abc import Iterator
+
+import click
+
+import holdfast
+from holdfast.cli import connection, exit_codes
+from holdfast.cli.errors import print_error_and_get_exit_code
+from holdfast.cli.move import opening, procedure
+from holdfast.cli.move.checks import Inventory
+from holdfast.cli.move.moving_store import MovingStore
+from holdfast.cli.move.stages import MoveRefused
+from holdfast.cli.options import json_option, operator_option, wait_option
+from holdfast.cli.output import print_error, print_json, print_line
+from holdfast.cli.records import periods
+from holdfast.cli.records.record_transfer import advise_on_incarnation, find_restore_incarnation
+from holdfast.runtime.durations import format_duration
+
+
+@click.command(short_help="Move the locks and records of a store to another, safely.")
+@click.argument("source", envvar="HOLDFAST_MOVE_SOURCE")
+@click.argument("target", envvar="HOLDFAST_MOVE_TARGET")
+@click.option("--dry-run", is_flag=True, help="Only check both stores, and change neither.")
+@wait_option(60, "Seconds to wait for the holders of SOURCE.")
+@click.option(
+    "--drop-checkpoints",
+    is_flag=True,
+    help="Move although free keys have checkpoints, which stay behind.",
+)
+@operator_option
+@connection.credential_options
+@connection.target_credential_options
+@json_option
+def move(
+    source: str,
+    target: str,
+    dry_run: bool,
+    wait_seconds: float,
+    drop_checkpoints: bool,
+    operator: str,
+    as_json: bool,
+) -> None:
+    """Seal SOURCE, wait for its holders, copy its records to the empty store TARGET, verify them, and open TARGET.
+
+    Each is the address of SQLite, PostgreSQL or MySQL, or the URLs of a cluster. At most one of the two grants locks at any
+    time, so workers may be switched before, during or after the copy. If the command is interrupted, run it again, or call the
+    move off with `holdfast unseal SOURCE`.
+
+    To keep passwords out of the list of processes, set HOLDFAST_MOVE_SOURCE and HOLDFAST_MOVE_TARGET instead of the arguments.
+
+    \b
+    Exit codes:
+      0   the move is finished, or the dry run has found no obstacle
+      1   refused, or SOURCE still has holders
+      2   invalid arguments, or there is no store at SOURCE
+      69  a store did not respond, or an outcome is unknown; repeat
+    """
+    options = procedure.MoveOptions(operator, wait_seconds, drop_checkpoints)
+    with (
+        opening.open_store(source, "SOURCE") as old,
+        opening.open_store(target, "TARGET", connection.load_target_credentials()) as new,
+    ):
+        connection.require_existing_store(source, "SOURCE")
+        is_new = opening.is_missing(target)
+        if not is_new:
+            connection.require_existing_store(target, "TARGET")
+        if dry_run:
+            examined = opening.stand_in_for_missing(new, target) if is_new else new
+            with _exit_on_failure(()):
+                rehearsal = procedure.rehearse(old, examined, options)
+            _print_rehearsal(old, new, rehearsal, is_new=is_new, as_json=as_json)
+        else:
+            connection.announce_new_store(target)
+            with _exit_on_failure((old, new)):
+                moved = procedure.move(old, new, options)
+            _print_move(old, new, moved, as_json=as_json)
+
+
+@contextlib.contextmanager
+def _exit_on_failure(stores: tuple[MovingStore, ...]) -> Iterator[None]:
+    """Print why the block has failed and which of `stores` are sealed now, and exit."""
+    try:
+        with periods.explain_refusal("move a store", "`admin`, `read` and `force` for all keys"):
+            yield
+    except MoveRefused as refusal:
+        for line in str(refusal).splitlines():
+            print_error(line)
+        code = exit_codes.FAILED
+    except holdfast.HoldfastError as error:
+        code = print_error_and_get_exit_code(error)
+    except KeyboardInterrupt:
+        code = 128 + signal.SIGINT
+    else:
+        return
+    for store, argument in zip(stores, ("SOURCE", "TARGET"), strict=False):
+        if (line := _describe_remaining_seal(store, argument)) is not None:
+            print_error(line)
+    raise click.exceptions.Exit(code)
+
+
+def _describe_remaining_seal(store: MovingStore, argument: str) -> str | None:
+    try:
+        state = store.pool.client.read_move()
+    except holdfast.HoldfastError:
+        return f"whether {store.name} is sealed is unknown. Run this command again to go on"
+    if state is None or state.stage not in ("leaving", "reserved", "receiving"):
+        return None
+    sealed = f"{store.name} is sealed, and grants nothing until the move is finished"
+    if state.stage == "receiving":
+        return sealed
+    return (
+        f"{sealed}. Run the command again to go on, or `holdfast unseal {argument}` to call it off"
+    )
+
+
+def _count_to_json(inventory: Inventory) -> dict[str, int]:
+    return {"records": inventory.records, "results": inventory.results, "doubts": inventory.doubts}
+
+
+def _print_rehearsal(
+    source: MovingStore,
+    target: MovingStore,
+    rehearsal: procedure.Rehearsal,
+    *,
+    is_new: bool,
+    as_json: bool,
+) -> None:
+    is_finished = rehearsal.start == "finished"
+    if as_json:
+        held = [each.key for each in (*rehearsal.holds.locks, *rehearsal.holds.delays)]
+        names = {"source": source.name, "target": target.name, "finished": is_finished}
+        print_json({**names, **_count_to_json(rehearsal.inventory), "first_keys_in_use": held})
+        return
+    if is_finished:
+        print_line(f"{source.name} has already moved to {target.name}")
+        return
+    print_line(f"would move {rehearsal.inventory.describe()} from {source.name} to {target.name}")
+    if is_new:
+        print_line("would create the target, which does not exist yet")
+    if lines := rehearsal.holds.describe():
+        print_line("would wait for the keys that are in use then. These are in use now:")
+    for line in lines:
+        print_line(f"  {line}")
+    print_line("this was a dry run; nothing was changed")
+
+
+def _print_move(
+    source: MovingStore, target: MovingStore, moved: procedure.Moved | None, *, as_json: bool
+) -> None:
+    names = {"source": source.name, "target": target.name, "finished": True}
+    if moved is None:
+        if as_json:
+            print_json(names)
+        else:
+            print_line(f"{source.name} has already moved to {target.name}; nothing was copied")
+        return
+    incarnation = find_restore_incarnation(moved.floor) if target.is_cluster else None
+    if as_json:
+        details = {"floor": moved.floor, "sealed_seconds": moved.sealed_seconds}
+        counts = _count_to_json(moved.inventory)
+        print_json({**names, **counts, **details, "restore_incarnation_min": incarnation})
+        return
+    print_line(f"moved and verified {moved.inventory.describe()}")
+    print_line(f"{target.name} grants locks now, with fences above {moved.floor}")
+    print_line(f"{source.name} stays sealed; give its workers the new address")
+    print_line(f"no lock could be taken for {format_duration(moved.sealed_seconds)} of this run")
+    if incarnation is not None:
+        print_line(advise_on_incarnation(incarnation))
