@@ -14,6 +14,7 @@ import sys
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest import mock
@@ -182,6 +183,55 @@ class QueueWorker(Program):
         self.bank.find(charge.payment)["status"] = "returned"
         with self.hf.lock("reversals") as grant:
             self._ledger.reverse_capture(grant, payment=charge.payment)
+
+
+class Subscriptions(Program):
+    """The program of examples/subscriptions. An order is the first attempt for one period of its own subscription."""
+
+    PERIOD = "2030-01-15"
+
+    def __init__(self, stack: ExitStack) -> None:
+        super().__init__(stack)
+        path = "examples/subscriptions/billing.py"
+        file = Path(stack.enter_context(TemporaryDirectory())) / "billing.py"
+        stand_ins = SimpleNamespace(Provider=lambda: self)
+        with (
+            mock.patch.dict(sys.modules, stand_ins=stand_ins),
+            mock.patch("holdfast.connect_sync", return_value=self.hf),
+        ):
+            self.names = run_source(read_page(path), path, __file__=file)
+        with self.names["transaction"]() as db:
+            db.executescript(self.names["TABLES"])
+
+    def charge(self, payment: str, amount: int, key: str) -> dict[str, Any]:
+        return self.bank.send(Order(self._name_order(payment), None, amount), key)
+
+    def find(self, payment: str) -> dict[str, Any] | None:
+        return self.bank.find(self._name_order(payment))
+
+    def _name_order(self, payment: str) -> str:
+        return payment.removesuffix(f"/{self.PERIOD}/1")
+
+    def query(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
+        with self.names["transaction"]() as db:
+            return db.execute(statement, values).fetchall()
+
+    def deliver(self, order: Order) -> object:
+        return self.names["collect"](*self._issue(order))
+
+    def settle(self, order: Order) -> object:
+        return self.hf.settle(self.names["collect"], *self._issue(order))
+
+    def _issue(self, order: Order) -> tuple[str, str, int, int]:
+        attempt = order.payment, self.PERIOD, 1, order.amount
+        insert = "INSERT INTO attempts VALUES (?, ?, ?, ?, ?, 'open')"
+        update = "ON CONFLICT DO UPDATE SET amount = excluded.amount WHERE state = 'open'"
+        self.query(f"{insert} {update}", *attempt, self.PERIOD)
+        return attempt
+
+    def read_net(self, payment: str) -> int:
+        paid = "SELECT amount FROM attempts WHERE subscription = ? AND state = 'paid'"
+        return sum(amount for (amount,) in self.query(paid, payment))
 
 
 class Demo(Program):

@@ -29,6 +29,7 @@ PAGES = read_pages()
 del PAGES["docs/guide/checking-a-handler.md"]  # wrong on purpose; tests/testing runs it
 del PAGES["docs/guide/checkout.md"]  # needs Oscar; tests/project/examples/checkout runs it
 del PAGES["docs/guide/queue-worker.md"]  # needs idempotency keys; test_queue_worker.py runs it
+del PAGES["docs/guide/subscriptions.md"]  # needs its tables; test_subscriptions_page.py checks it
 WITH_HANDLERS = {
     f"docs/guide/{name}.md" for name in ("frameworks", "ledger", "payments", "testing_workers")
 }

@@ -47,11 +47,20 @@ SEARCHES = {
     "examples/payments/handlers.py:charge": (programs.StripeService, NO_REVERSAL, None),
     "examples/payments/handlers.py:dispute": (programs.StripeDispute, (PAYS, BOUNCES), "dp_1"),
     "examples/payments/handlers.py:refund": (programs.StripeService, (PAYS, BOUNCES), "r-1"),
+    "examples/subscriptions/billing.py:collect": (programs.Subscriptions, ALL_COURSES, None),
 }
 """For each function that moves money: its program, the courses that its provider can take, and the id of a refund."""
 
+AT_RELEASE = {"examples/subscriptions/billing.py:collect"}
+"""This program books in a file, which makes its search slow. The gate gives it to `check_handler`."""
+
 SEARCHED_IN_THE_SHOP = {"examples/oscar/billing/payments.py:pay", "docs/guide/checkout.md:pay"}
 """tests/project/examples/checkout/test_project.py holds the page equal to the example."""
+
+COPIES = {"docs/guide/subscriptions.md:collect"}
+"""test_subscriptions_page.py holds the page equal to the example."""
+
+ALL_SENDERS = SEARCHES.keys() | SEARCHED_IN_THE_SHOP | COPIES
 
 WITHOUT_A_PROVIDER = {
     "README.md": "tests/project/docs/test_readme_transfers.py",
@@ -83,14 +92,14 @@ def test_every_function_that_asks_a_provider_to_move_money_is_searched() -> None
         for path, code in read_sources().items()
         for name in list_senders(path, code)
     }
-    assert found == SEARCHES.keys() | SEARCHED_IN_THE_SHOP
+    assert found == ALL_SENDERS
 
 
 def test_every_page_or_example_that_handles_money_is_searched_or_has_no_provider() -> None:
     def name_program(path: str) -> str:
         return path if path.endswith(".md") else "/".join(path.split("/")[:2])
 
-    searched = {name_program(each.partition(":")[0]) for each in (*SEARCHES, *SEARCHED_IN_THE_SHOP)}
+    searched = {name_program(each.partition(":")[0]) for each in ALL_SENDERS}
     found = {name_program(path) for path, code in read_sources().items() if has_money(code)}
     assert found - searched == WITHOUT_A_PROVIDER.keys()
     assert [test for test in WITHOUT_A_PROVIDER.values() if not (ROOT / test).exists()] == []
@@ -122,7 +131,10 @@ def test_new_page_that_handles_money_is_noticed(code: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", SEARCHES)
+@pytest.mark.parametrize(
+    "place",
+    [pytest.param(it, marks=pytest.mark.release if it in AT_RELEASE else []) for it in SEARCHES],
+)
 def test_program_keeps_its_books_equal_to_the_provider_in_every_history(place: str) -> None:
     load, courses, part = SEARCHES[place]
     with ExitStack() as stack:

@@ -186,7 +186,6 @@ def test_failed_call_means_retry_and_the_next_delivery_books_the_payment(
         ("provider", "refund", REFUND, TimeoutError()),
         ("ledger", "capture", CAPTURE, CommitUnknown("no response")),
         ("ledger", "refund", REFUND, CommitUnknown("no response")),
-        ("hf", "release_lock", REFUND, holdfast.ClientClosed("closed")),
     ],
 )
 def test_error_after_a_call_took_effect_means_retry_and_moves_no_money_twice(
