@@ -95,7 +95,7 @@ async def test_sealed_store_refuses_every_kind_of_lock_at_once(clients, set_stag
             enter(hf.lock(key, mode="shared")),
             enter(hf.semaphore(key, limit=2)),
             enter(clients().lock(key)),
-            hf.acquire_lock(key, ttl=60),
+            hf.acquire_lock(key),
         ):
             with pytest.raises(holdfast.Sealed) as refused:
                 await call

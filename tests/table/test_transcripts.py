@@ -29,7 +29,7 @@ import pytest
 from msgspec.structs import asdict
 
 from holdfast import wire
-from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.protocol.record_calls import build_periods_view
 from holdfast.table.event_log import EventRecord
 from holdfast.table.formats.codec import decode_entry
@@ -41,6 +41,7 @@ from holdfast.table.operations import (
     Attempt,
     Barrier,
     Cancel,
+    ChangeMove,
     Checkpoint,
     CloseSession,
     Complete,
@@ -141,7 +142,11 @@ def read_operation(words: list[str]) -> Operation:
             return SetVerification(action, prefix, int(named["for"]), named["why"], named["by"])
         case "import":
             records = tuple(read_record(*word.split(":")) for word in plain)
-            return ImportRecords(records, int(named["floor"]), "", "ivan")
+            return ImportRecords(records, int(named["floor"]), "", "ivan", named.get("move"))
+        case "move":
+            return ChangeMove(
+                read_move(named["from"]) if "from" in named else None, read_move(plain[0])
+            )
         case "cancel":
             return Cancel(plain[0], request_id(named["as"]))
         case "withdraw":
@@ -151,6 +156,12 @@ def read_operation(words: list[str]) -> Operation:
         case "malformed":
             return Malformed(" ".join(rest))
     raise ValueError(f"no such operation: {words}")
+
+
+def read_move(text: str) -> MoveState:
+    """Build the state of a move from the notation `ID:STAGE`."""
+    move_id, stage = text.split(":")
+    return MoveState(move_id, cast("Any", stage), "sqlite:///other.db", "olga")
 
 
 def read_record(key: str, digest: str, result: str | None = None) -> PortableRecord:
@@ -182,6 +193,8 @@ def write_value(value: Any) -> str:
     if isinstance(value, Previous):
         floor = "" if value.floor is None else f":floor={value.floor}"
         return f"{value.token}:{value.ended}{floor}{':failed' * value.failed}{':resolved' * value.resolved}"
+    if isinstance(value, MoveState):
+        return f"{value.id}:{value.stage}"
     if isinstance(value, StoredCheckpoint):
         return f"{value.token}:{value.value}"
     if isinstance(value, ClosedView):

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from frozen_logs.replay import CHECKPOINT_ENTRIES, Log
 from frozen_logs.writer import LogWriter
 from holdfast import wire
-from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.table import operations as ops
-from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL
+from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL, SEALS_LEVEL
 from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.redis.redis_keys import SESSION_PREFIX, SMALL_VALUE_BYTES_MAX
 
@@ -43,6 +43,8 @@ def play_scenes(level: int) -> list[Log]:
     }
     if level >= GRADUAL_CLEANUP_LEVEL - 1:
         plays["crowds"] = (_end_behind_ballast, _meet_crowd, _search_through_crowd)
+    if level >= SEALS_LEVEL:
+        plays["a move"] = (_seal_for_move,)
     logs = []
     for name, scenes in plays.items():
         log = LogWriter(level, LIMITS)
@@ -169,6 +171,20 @@ def _exceed_limits(log: LogWriter) -> None:
         _attempt("full/new"),
         ops.ResolveIfUnchanged(ops.Resolve("in/1", 1, "no charge", "on-call"), "", "no"),
     )
+
+
+def _seal_for_move(log: LogWriter) -> None:
+    """Seal a table that has a waiter, and ask for a key and for imports at each stage of a move."""
+    log.send(ops.Acquire(("held",), "main"), ops.Acquire(("held",), "other", None, 400, "waiter"))
+    for stage in ("leaving", "left", "reserved", "receiving", "arrived", "called_off"):
+        record = PortableRecord(f"in/{stage}", "digest", "1", DAY_MS)
+        log.send(
+            ops.ChangeMove(log.machine.state.move, MoveState("m1", stage, "sqlite:///a", "olga")),
+            ops.Acquire((stage,), "main", request_id=stage),
+            *(ops.ImportRecords((record,), 1, "in/", "on-call", each) for each in ("m1", None)),
+        )
+        if stage == "reserved":
+            _pass_to_snapshot(log)
 
 
 def _change_leases(log: LogWriter) -> None:

@@ -89,6 +89,7 @@ def compare_state(model: ReferenceModel, table: Machine, revision: int) -> Itera
     yield "the usage", usage, usage | views.usage(model)
     yield "the events", log.read(revision, len(model.event_log)), model.events_after(revision)
     yield "the generations", generations, model.generations
+    yield "the move", table.state.move, model.move
 
 
 def _find_unverifiable_listings(

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.table.formats import codec
 from holdfast.table.formats.codec import (
     EncodedOperation,
@@ -27,6 +27,7 @@ from holdfast.table.operations import (
     Attempt,
     Barrier,
     Cancel,
+    ChangeMove,
     Checkpoint,
     CloseSession,
     Complete,
@@ -71,9 +72,18 @@ doubts = st.builds(PortableDoubt, st.just("expired"), counts, later_attempts=cou
 records = st.builds(
     PortableRecord, texts, *[st.none() | each for each in (texts, texts, counts, doubts, counts)]
 )
+moves = st.builds(MoveState, texts, st.sampled_from(("leaving", "arrived")), texts, texts)
 operations = st.one_of(
     st.builds(SetVerification, st.sampled_from(("start", "end")), texts, integers, texts, texts),
-    st.builds(ImportRecords, st.lists(records, max_size=2).map(tuple), integers, texts, texts),
+    st.builds(
+        ImportRecords,
+        st.lists(records, max_size=2).map(tuple),
+        integers,
+        texts,
+        texts,
+        st.none() | texts,
+    ),
+    st.builds(ChangeMove, st.none() | moves, moves),
     st.builds(OpenSession, texts, integers, st.none() | texts),
     st.builds(RenewSession, texts),
     st.builds(CloseSession, texts),

@@ -59,7 +59,7 @@ def test_later_groups_have_later_levels_and_can_be_omitted():
         numbers, config = list(groups.values()), kind.__struct_config__
         assert numbers == sorted(numbers), kind
         assert numbers[-1] <= HIGHEST_LEVEL, kind
-        assert config.array_like or config.omit_defaults, kind
+        assert config.array_like or config.omit_defaults or len(groups) == 1, kind
         later = " ".join(list(groups)[1:]).split()
         assert not [e for e in fields(kind) if e.name in later and e.default is msgspec.NODEFAULT]
 
@@ -120,4 +120,6 @@ def test_import_has_the_level_of_its_newest_record(details, level):
     )
     operation = ImportRecords(records, 1, "", "olga")
     assert required_level(operation) == level
-    assert bytes(encode_operation(operation)) == msgspec.msgpack.encode(operation)
+    *before_move, _ = msgspec.to_builtins(operation)
+    assert bytes(encode_operation(operation)) == msgspec.msgpack.encode(before_move)
+    assert required_level(ImportRecords(records, 1, "", "olga", "a1")) == 13

@@ -104,6 +104,7 @@ def test_every_duplicate_in_random_walks_gets_the_outcome_of_the_log(monkeypatch
 
     monkeypatch.setitem(machine.HANDLERS, Acquire, acquire)
     assert check_walks("attempts", 0, walks=15) == []
+    assert check_walks("seals", 0, walks=5) == []
     assert found
 
 

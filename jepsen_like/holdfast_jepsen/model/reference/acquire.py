@@ -143,12 +143,15 @@ def apply_new_request(
     if attempt is not None and session is not None and session.is_stray:
         table.count("attempt of a stray refused")
         is_replaced = True
-    for key in () if is_replaced else op.keys:
+    for key in () if is_replaced or table.seal else op.keys:
         table.delete_lapsed_record(key)
     queued = any(table.queue(key) for key in op.keys)
     is_grantable = not queued and all(table.is_available(key, op.terms) for key in op.keys)
     refusal: Refused | None
-    if is_replaced:
+    if table.seal is not None:
+        table.count("acquire under a seal")
+        refusal = table.seal
+    elif is_replaced:
         refusal = refused("cluster_replaced")
     elif is_grantable:
         refusal = table.check_options_allow_grant(request)

@@ -201,6 +201,9 @@ def _expire(table: Table, record: ModelSession | ModelRequest | ModelClosure) ->
     table.allowance -= len(record.keys) if isinstance(record, ModelRequest) else 1
     if isinstance(record, ModelRequest) and record.redis:
         table.end(record, "expired")
+    elif isinstance(record, ModelRequest) and table.seal is not None:
+        table.count("wait ended under a seal")
+        table.refuse(record, table.seal)
     elif isinstance(record, ModelRequest):
         table.count("wait timeouts")
         table.refuse(record, refused("wait_timeout"))

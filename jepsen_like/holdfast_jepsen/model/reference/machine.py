@@ -11,6 +11,7 @@ from holdfast.table.operations import (
     Attempt,
     Barrier,
     Cancel,
+    ChangeMove,
     Checkpoint,
     CleanUp,
     CloseSession,
@@ -67,6 +68,7 @@ from holdfast_jepsen.model.reference import (
     cleanup,
     doubts,
     limits,
+    moves,
     periods,
     redis_keys,
     resolve,
@@ -97,6 +99,8 @@ ATTEMPTS_LEVEL = 5
 def required_format_level(op: Operation) -> int:
     """Return the lowest format level (the cluster-wide version of the log format) that supports the operation."""
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
+    if isinstance(op, ChangeMove) or (isinstance(op, ImportRecords) and op.move is not None):
+        return moves.LEVEL
     if attempt and attempt.confirms:
         return doubts.CONFIRMS_LEVEL
     if isinstance(op, ResolveIfUnchanged):
@@ -184,6 +188,7 @@ class ReferenceModel(Table):
         self.grant_waiters()
         if reserves_doubts:
             self.refuse_waiters_of_closed_keys()
+        moves.refuse_newest_waiters(self)
         cleanup.clean_up_for_entry(self, self.now - before)
         allowed = done_records.EXPIRIES_PER_ENTRY + len(entry.operations)
         allowed += done_records.EXPIRIES_PER_MS * (self.now - before)
@@ -302,6 +307,9 @@ class ReferenceModel(Table):
                 self.emit(origin, self.checkpoint(operation))
             case ForceRelease():
                 self.force_release(origin, operation)
+            case Resolve() | ResolveIfUnchanged() if self.seal is not None:
+                self.count("resolve under a seal")
+                self.emit(origin, self.seal)
             case ResolveIfUnchanged():
                 self.emit(origin, resolve.apply_if_unchanged(self, operation))
             case ResolveDone():
@@ -311,7 +319,10 @@ class ReferenceModel(Table):
             case SetVerification():
                 self.emit(origin, self.set_verification(operation))
             case ImportRecords():
-                self.emit(origin, transfer.import_records(self, operation))
+                refusal = moves.check_import(self, operation)
+                self.emit(origin, refusal or transfer.import_records(self, operation))
+            case ChangeMove():
+                moves.change_move(self, origin, operation)
             case SetLease():
                 self.emit(origin, self.set_lease(operation))
             case ReplaceHold():
@@ -552,6 +563,9 @@ class ReferenceModel(Table):
             return refused("bad_request")
         if self.session(op.successor) or self.find_session_end(op.successor):
             return refused("conflict")
+        if self.seal is not None:
+            self.count("hold not replaced under a seal")
+            return self.seal
         self.end(request, "released")
         self.remove_if_implicit(request, "released")
         self.sessions.append(ModelSession(op.successor, op.ttl_ms, True, None, op.owner))

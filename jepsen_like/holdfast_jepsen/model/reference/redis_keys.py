@@ -62,11 +62,31 @@ def apply_transaction(table: Table, op: RedisTransaction) -> TableOutcome:
     writable = (_find(table, w.key) or version_of(table, w.key) == (0, 0) for w in op.writes)
     if not is_current or not all(writable):
         return refused("conflict")
+    if table.seal is not None:
+        if _would_grant(table, op):
+            table.count("Redis key refused under a seal")
+            return table.seal
+        table.count("Redis key kept or deleted under a seal")
     if (limit := _find_exceeded_limit(table, op)) is not None:
         return refused("limit_reached", limit=limit)
     for write in op.writes:
         _write(table, write, op.owner)
     return Applied()
+
+
+def _would_grant(table: Table, op: RedisTransaction) -> bool:
+    """Return whether a transaction creates or takes over a key, other than the marker that Redisson writes after an unlock."""
+    later = (each for each in op.writes[1:] if "redisson_unlock_latch:" not in each.key)
+    return any(
+        (request := _find(table, each.key)) is None or _is_takeover(request, each)
+        for each in (*op.writes[:1], *later)
+    )
+
+
+def _is_takeover(request: ModelRequest, write: RedisWrite) -> bool:
+    if write.value is None:
+        return False
+    return write.is_new or (request.context != write.value.decode() and write.kind != "hash")
 
 
 def measure_sizes(table: Table) -> dict[str, int]:
@@ -107,10 +127,7 @@ def _find_exceeded_limit(table: Table, op: RedisTransaction) -> str | None:
 def _write(table: Table, write: RedisWrite, owner: str) -> None:
     request, text = _find(table, write.key), (write.value or b"").decode()
     lease = request.redis if request and request.redis else ModelRedisKey(None)
-    is_takeover = request is not None and (
-        write.is_new or (request.context != text and write.kind != "hash")
-    )
-    if request is not None and write.value is not None and is_takeover:
+    if request is not None and _is_takeover(request, write):
         table.end(request, "released")
         request = None
     if request is None:

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from holdfast import wire
+from holdfast.portable import MoveState
 from holdfast.table.event_log import EventRecord
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Origin, Terms
@@ -78,6 +79,7 @@ class Table:
     """How long a restore or an import is followed by a verification period."""
     periods_max: int = 100
     was_restored: bool = False
+    move: MoveState | None = None
     cluster_id: str | None = None
     predecessors: tuple[tuple[str, str], ...] = ()
     first_done: int | None = None
@@ -116,6 +118,13 @@ class Table:
     def revision(self) -> int:
         """The revision of the newest event."""
         return self.revisions_skipped + len(self.event_log)
+
+    @property
+    def seal(self) -> Refused | None:
+        """The refusal of every grant while a move seals the table, or None."""
+        stage = None if self.move is None else self.move.stage
+        is_sealed = stage in ("leaving", "left", "reserved", "receiving")
+        return refused("cluster_replaced") if is_sealed else None
 
     def events_after(self, revision: int) -> list[EventRecord]:
         """Return the events since the last restore that are newer than `revision`."""
@@ -447,7 +456,9 @@ class Table:
                 self.count("result expired beside a waiter")
                 self.delete_lapsed_record(request.keys[0])
             self.record_latest_ends(request.keys)
-            refusal = self.check_options_allow_grant(request)
+            if self.seal is not None:
+                self.count("waiter reached its key under a seal")
+            refusal = self.seal or self.check_options_allow_grant(request)
             if refusal is None:
                 self.emit(request.origin, self.grant(request))
             else:

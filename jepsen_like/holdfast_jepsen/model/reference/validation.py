@@ -6,10 +6,11 @@ import unicodedata
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableDoubt, PortableRecord
+from holdfast.portable import RECORDS_PER_IMPORT_MAX, MoveState, PortableDoubt, PortableRecord
 from holdfast.table.operations import (
     Acquire,
     Cancel,
+    ChangeMove,
     Checkpoint,
     Complete,
     ForceRelease,
@@ -86,10 +87,27 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
                 and 0 <= op.floor <= wire.IMPORTED_FLOOR_MAX
                 and is_text(op.prefix, 0, wire.KEY_BYTES_MAX)
                 and is_text(op.operator, 1, wire.OPERATOR_BYTES_MAX)
+                and (op.move is None or is_move_id(op.move))
             )
+        case ChangeMove():
+            return is_move(op.new) and (op.expected is None or is_move(op.expected))
         case Cancel():
             return is_request_id(op.request_id)
     return True
+
+
+def is_move(move: MoveState) -> bool:
+    """Return whether the texts of the state of a move are within their ranges."""
+    return (
+        is_move_id(move.id)
+        and is_text(move.other, 1, 500)
+        and is_text(move.operator, 1, wire.OPERATOR_BYTES_MAX)
+    )
+
+
+def is_move_id(text: str) -> bool:
+    """Return whether `text` has 1 to 64 lower-case letters and digits."""
+    return 0 < len(text) <= 64 and set(text) <= set("abcdefghijklmnopqrstuvwxyz0123456789")
 
 
 def is_record(record: PortableRecord) -> bool:

@@ -144,7 +144,11 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
     "attempts": _build_scenario(
         "done",
         ("pause", "crash-client"),
-        lambda seed: walk.check_walks("attempts", seed) or walk.check_walks("recovery", seed, 5),
+        lambda seed: (
+            walk.check_walks("attempts", seed)
+            or walk.check_walks("recovery", seed, 5)
+            or walk.check_walks("seals", seed, 10)
+        ),
     ),
     "live-limits": _build_scenario(
         "queue",

@@ -1,4 +1,4 @@
-"""Generates random verification requests and imports. They use few keys and values, so they often collide with existing records."""
+"""Generates random verification requests, imports and steps of moves. They use few values, so they often collide."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from holdfast import wire
-from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.portable import MoveStage, MoveState, PortableDoubt, PortableRecord
 from holdfast.table.formats.levels import PAYMENTS_LEVEL
-from holdfast.table.operations import ImportRecords, SetVerification
+from holdfast.table.operations import ChangeMove, ImportRecords, SetVerification
 from holdfast_jepsen.model.reference.transfer import TOKENS_PER_INCARNATION, export_records
 
 if TYPE_CHECKING:
@@ -21,6 +21,15 @@ if TYPE_CHECKING:
 PREFIXES: Final = ("", "", "a", "a", "b", "c", "a/", "a/1", "ab")
 DURATIONS_MS: Final = (0, 0, 1, 20, 200, 200, 900, 5_000, wire.VERIFICATION_MS_MAX)
 RESULTS: Final = ("", "x", "psp", "psp", "é€ok", wire.build_error_result("CardDeclined"))
+MOVE_IDS: Final = ("m1", "m1", "m1", "m2")
+SEALED_STAGES: Final[tuple[MoveStage, ...]] = (
+    "leaving",
+    "left",
+    "reserved",
+    "receiving",
+    "receiving",
+)
+OPEN_STAGES: Final[tuple[MoveStage, ...]] = ("arrived", "called_off")
 INVALID_SHARE: Final = 0.05
 INVALID_RECORDS: Final = (
     PortableRecord("a"),
@@ -138,6 +147,26 @@ def draw_import(rng: random.Random, model: ReferenceModel, keys: Sequence[str]) 
         replace(batch, operator=""),
     )
     return rng.choice(invalid)
+
+
+def draw_move_step(
+    rng: random.Random, model: ReferenceModel, keys: Sequence[str]
+) -> ChangeMove | ImportRecords:
+    """Draw a change of the table's move, or an import for a move. Most changes set or lift the seal, and a few are invalid."""
+    if rng.random() < (0.1 if model.seal is None else 0.3):
+        return replace(draw_import(rng, model, keys), move=rng.choice((*MOVE_IDS * 4, "", "M")))
+    is_sealing = rng.random() < (0.8 if model.seal is None else 0.2)
+    stage = rng.choice(SEALED_STAGES if is_sealing else OPEN_STAGES)
+    new = MoveState(rng.choice(MOVE_IDS), stage, "sqlite:///é€.db", "olga")
+    expected = rng.choice((*(model.move,) * 8, None, new))
+    if rng.random() >= INVALID_SHARE:
+        return ChangeMove(expected, new)
+    invalid = (
+        *(replace(new, id=each) for each in ("", "m-1", "m" * 65)),
+        *(replace(new, other=each) for each in ("", "a\n", "é" * 251)),
+        replace(new, operator=""),
+    )
+    return rng.choice((ChangeMove(expected, rng.choice(invalid)), ChangeMove(invalid[0], new)))
 
 
 def _advance_note(rng: random.Random, record: PortableRecord) -> PortableRecord:

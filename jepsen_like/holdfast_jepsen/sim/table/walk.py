@@ -10,6 +10,7 @@ import random
 import traceback
 from collections import deque
 from typing import TYPE_CHECKING, Final, Literal
+from unittest import mock
 
 from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
@@ -20,7 +21,8 @@ from holdfast.table.formats.levels import (
     STORED_RECORDS_LEVEL,
 )
 from holdfast.table.limits.definitions import ELAPSED_MS_MAX
-from holdfast.table.operations import CleanUp
+from holdfast.table.operations import Acquire, CleanUp
+from holdfast.table.rules import seals
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
 from holdfast_jepsen.sim.table import boundaries, crowds, life_cycle, operations, transfers
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.operations import Operation, RedisRead
 
-Focus = Literal["attempts", "limits", "redis", "cleanup", "recovery"]
+Focus = Literal["attempts", "limits", "redis", "cleanup", "recovery", "seals"]
 
 WALKS: Final = 50
 ENTRIES_PER_WALK: Final = 100
@@ -58,6 +60,7 @@ WEIGHTS: Final[dict[Focus, dict[str, int]]] = {
     "redis": {"life": 4, "general": 4, "favourite": 1, "edge": 1, "limits": 1, "redis": 8},
     "cleanup": {"crowd": 30, "general": 3, "life": 4, "redis": 2},
     "recovery": {"life": 20, "general": 1},
+    "seals": {"life": 8, "general": 10, "favourite": 2, "redis": 3, "waiter": 6, "move": 4},
 }
 """For each focus, how often each generator is used on average."""
 TRANSFER_SHARES: Final = (0, 0, 0.03, 0.2)
@@ -70,6 +73,7 @@ LIMIT_PREFIXES: Final[dict[Focus, tuple[str, ...]]] = {
     "redis": ("redis", "redis", "previous", "trail"),
     "cleanup": ("",),
     "recovery": ("",),
+    "seals": ("",),
 }
 """For each focus, the groups of limits from which a walk draws the one that it changes."""
 INITIAL_LIMITS: Final = (
@@ -110,7 +114,11 @@ def check_walks(focus: Focus, seed: int, walks: int = WALKS) -> list[str]:
                 "KEYS_PER_MS": 0,
                 "CROWDED_KEYS": rng.choice((1, 3)),
             }
-        with sizes.patch_thresholds(sizes.draw(rng, thresholds)):
+        with (
+            sizes.patch_thresholds(sizes.draw(rng, thresholds)),
+            # Only the walks set a seal, so this threshold is not among those that every simulation draws.
+            mock.patch.object(seals, "REFUSED_KEYS_PER_ENTRY", (0, 1, 1, 3, 100)[number % 5]),
+        ):
             if violation := catch_violation(_Walk(focus, random.Random(rng.bits())).run):
                 return [f"{focus} walk {number}: {violation}"]
     return []
@@ -217,6 +225,12 @@ class _Walk:
                 return crowds.draw_operation(rng, model, self._theme)
             case "life":
                 return life_cycle.draw_next_step(rng, model, rng.choice(self._hot_keys))
+            case "move":
+                return transfers.draw_move_step(rng, model, self._hot_keys)
+            case "waiter":
+                keys = tuple(rng.sample(operations.KEYS, rng.choice((1, 1, 2))))
+                session, wait_ms = f"waiter-{rng.randrange(1000)}", rng.choice((20, 200))
+                return Acquire(keys, session, 300, wait_ms, rng.choice((None, 1)))
             case "favourite":
                 return Aimed(rng.choice(self._favourites), rng.randrange(1000))
             case "edge":
