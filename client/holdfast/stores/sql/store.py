@@ -17,11 +17,11 @@ import itertools
 from functools import partial
 from typing import TYPE_CHECKING, Final, get_args
 
-from holdfast.connection.transport import NotSent
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.protocol import bodies, views
 from holdfast.protocol.operations import parse_closed_keys_request
 from holdfast.protocol.record_calls import parse_records_request
-from holdfast.protocol.requests import Request, SessionAgesBody
+from holdfast.protocol.requests import ReadMoveBody, Request, SessionAgesBody
 from holdfast.runtime.logs import log
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
@@ -37,6 +37,7 @@ from holdfast.stores.sql.calls import (
     forcing,
     listings,
     loss_checks,
+    moves,
     obsolete_rows,
     polls,
     reads,
@@ -44,14 +45,16 @@ from holdfast.stores.sql.calls import (
 )
 from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.recovery import Recovery
-from holdfast.stores.sql.rows import forces, periods
+from holdfast.stores.sql.rows import forces, move_rows, periods
 from holdfast.stores.sql.runner.database import Database, DiskFull
 from holdfast.stores.sql.runner.renewal_threads import create_renewal_threads
+from holdfast.stores.sql.schema import seal_triggers
 from holdfast.stores.transport import Store, convert_acquire
 from holdfast.stores.waiting import PollResult, QueuedAcquireState, wait_for_grant
 from holdfast.table import outcomes
 from holdfast.table.operations import (
     Acquire,
+    ChangeMove,
     Complete,
     CompleteKeys,
     ForceRelease,
@@ -73,6 +76,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
+    from holdfast.portable import MoveState
     from holdfast.protocol.claims import Claims, ListClaimsBody
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
@@ -253,6 +257,10 @@ class SqlStore(Store):
                 return await self._write_txn(
                     self._check_first(imported, export_import.import_records), call
                 )
+            case ChangeMove():
+                return outcomes.MoveInForce(await self._change_move(call))
+            case ReadMoveBody():
+                return views.MoveView(await self._read_txn(move_rows.read_move))
             case bodies.ReadRecordsBody():
                 read = parse_records_request(call)
                 export = self._check_first([read.prefix], export_import.export_records)
@@ -266,6 +274,27 @@ class SqlStore(Store):
                     await self._read_txn(reads.read_session_ages, owner_prefix)
                 )
         return await self._read_txn(loss_checks.list_periods)
+
+    async def _change_move(self, call: ChangeMove) -> MoveState | None:
+        """Run both steps of a change (`calls/moves.py`). A failure of the second is no refusal, because the first has committed."""
+        move = await self._write_txn(moves.change_move, call)
+        if move != call.new:
+            return move
+        try:
+            if call.new.is_sealed:
+                while await self._write_txn(moves.refuse_waiters):  # no new ones can queue
+                    pass
+            else:
+                await self._write_txn(moves.remove_triggers)
+        except sweeping.FAILURES as error:
+            if call.new.is_sealed:
+                raise NoResponse(f"the store is sealed, but waiters remain: {error}") from error
+            log.warning(
+                "the store grants again, but the triggers %s remain, and slow each grant until they are dropped: %s",
+                " and ".join(sorted(seal_triggers.NAMES)),
+                error,
+            )
+        return move
 
     async def _resolve_closed_key(
         self, call: Resolve, condition: ResolveIfUnchanged | None

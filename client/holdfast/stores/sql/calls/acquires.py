@@ -20,6 +20,7 @@ Readers and permits hold a key as a group (`rows/groups.py`). They wait in the s
 A new one does not queue behind waiters whose turn has come, and who only have to poll for it: that queue might never drain.
 
 During the pause after a loss (`stores/pauses.py`), a request is neither granted nor told of a holder, which may be an earlier one.
+A sealed store (`moves.py`) refuses every request that it has not decided before.
 
 A refusal that must be stored is returned (and committed); one that is raised is rolled back.
 """
@@ -40,6 +41,7 @@ from holdfast.stores.sql.rows import (
     generations,
     groups,
     key_rows,
+    move_rows,
     once_rows,
     outcomes,
     pause_rows,
@@ -158,12 +160,16 @@ def acquire(
         outcomes.delete_acknowledged_requests(connection, request, known.settled)
     number = known.number if known.state == "waiting" else None
     rows = key_rows.require_locked_rows(reads.locked, request.keys)
+    if sealed := move_rows.find_known_seal(connection):
+        return _save_sealed_refusal(connection, request, number, sealed)
     keys = attempts.read_locked_keys(connection, rows, reads.records)
     refusal = once_rows.acquire_refusal_from_record(
         request, keys.records, is_waiting=number is not None
     )
     checked = pause_rows.get_checked_pause(connection)
     if pause := pause_rows.find_running_pause(connection, checked, known.now, request.keys):
+        if sealed := move_rows.build_refusal_if_sealed(move_rows.read_move(connection)):
+            return _save_sealed_refusal(connection, request, number, sealed)
         refusal = _find_refusal_in_pause(connection, request, keys, refusal)
         if refusal is None:
             raise pause_rows.build_refusal(pause)
@@ -188,6 +194,8 @@ def acquire(
 
 def require_no_pause(connection: Connection, keys: Sequence[str]) -> None:
     """Raise `Paused` if grants of `keys` pause. Unlike `acquire`, this locks no row for which a holder would have to wait."""
+    if move_rows.build_refusal_if_sealed(move_rows.read_move(connection)):
+        return  # `acquire` refuses at once
     checked = pause_rows.get_checked_pause(connection)
     if pause := pause_rows.find_running_pause(connection, checked, read_clock_ms(connection), keys):
         raise pause_rows.build_refusal(pause)
@@ -381,6 +389,16 @@ def _save_refusal(
     _store_outcome(connection, request, number, "refused", outcome=outcomes.encode_refusal(refusal))
     if number is not None:
         notify_waiters(connection, request.keys)
+    return refusal
+
+
+def _save_sealed_refusal(
+    connection: Connection, request: StoreAcquireRequest, number: int | None, refusal: Refusal
+) -> Refusal:
+    """Do what `_save_refusal` does, in a form that passes the triggers of a seal."""
+    if number is not None:
+        return _save_refusal(connection, request, number, refusal)
+    outcomes.insert_cancellation(connection, request.session, request.request_id, refusal)
     return refusal
 
 

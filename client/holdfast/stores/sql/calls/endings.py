@@ -24,6 +24,7 @@ from holdfast.stores.sql.rows import (
     generations,
     groups,
     key_rows,
+    move_rows,
     once_rows,
     outcomes,
     shares,
@@ -210,6 +211,8 @@ def resolve_closed_key(
     if result is not None:
         payloads = spell_payloads(result=result, notes=[build_resolved_note(result)])
         get_dialect(connection).bind_payloads(connection, payloads)
+    if sealed := move_rows.build_refusal_if_sealed(move_rows.lock_move(connection)):
+        raise sealed
     rows = key_rows.create_and_lock_rows(connection, [key])
     _, _, free, found = attempts.read_locked_keys(connection, rows)
     record = found[key].closure if key in found else None

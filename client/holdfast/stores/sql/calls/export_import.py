@@ -15,10 +15,11 @@ import sqlalchemy as sa
 
 from holdfast.errors import Unsuitable
 from holdfast.protocol.views import RecordPageView
+from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.calls import loss_checks
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialect import get_dialect
-from holdfast.stores.sql.rows import attempts, generations, key_rows, once_rows, periods
+from holdfast.stores.sql.rows import attempts, generations, key_rows, move_rows, once_rows, periods
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure, spell_payloads
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.holder_codec import NEVER_HELD
@@ -28,6 +29,7 @@ from holdfast.stores.sql.schema.tables import locks, queue
 from holdfast.table.once import portable_records, verification
 from holdfast.table.once.portable_records import ImportDecision
 from holdfast.table.outcomes import Imported
+from holdfast.table.rules.refusals import check_move_admits_import
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -84,6 +86,8 @@ def import_records(connection: Connection, operation: ImportRecords) -> Imported
     get_dialect(connection).require_durable_records(connection, is_holder=False)
     get_dialect(connection).bind_payloads(connection, _spell_imported_payloads(operation))
     _begin_transfer(connection)
+    if refused := check_move_admits_import(move_rows.lock_move(connection), operation.move):
+        raise convert_table_refusal(refused)
     floor = max([operation.floor, *[each.generation or 0 for each in operation.records]])
     if denied := get_dialect(connection).raise_token_floor(connection, floor):
         raise Unsuitable(f"nothing was imported: {denied}")

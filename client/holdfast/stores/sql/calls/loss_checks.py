@@ -25,6 +25,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from msgspec.structs import replace
+from sqlalchemy import select
 from sqlalchemy.util import memoized_property
 
 from holdfast.errors import Unsuitable
@@ -45,7 +46,7 @@ from holdfast.stores.sql.losses.markers import (
     StoredMarker,
 )
 from holdfast.stores.sql.losses.witnesses import Witness, Witnesses, WitnessFile
-from holdfast.stores.sql.rows import pause_rows, periods, reserved_rows
+from holdfast.stores.sql.rows import move_rows, pause_rows, periods, reserved_rows
 from holdfast.stores.sql.rows.server_trace import read_server_trace, replace_last_server
 from holdfast.stores.sql.schema import tables
 from holdfast.table.once import verification
@@ -85,6 +86,7 @@ class _Findings:
         known = Marker(secrets.token_hex(8)) if self.stored is None else self.stored.marker
         self.here = self.dialect.identify_store(connection, known)
         self.pause = pause_rows.read_pause(connection, known)
+        self.is_sealed = bool(connection.scalar(select(move_rows.IS_SEALED)))
 
     @memoized_property
     def last_token(self) -> int:
@@ -93,10 +95,11 @@ class _Findings:
 
 
 class _Checked(NamedTuple):
-    """The marker and the latest pause, as a client's last check has left them."""
+    """The marker, the latest pause and the seal of a move, as a client's last check has left them."""
 
     marker: Marker
     pause: Pause | None
+    is_sealed: bool
 
 
 class LossDetector:
@@ -121,6 +124,7 @@ class LossDetector:
         if checked is None:
             raise LossSuspected
         connection.info[markers.CHECKED_PAUSE] = checked.pause
+        connection.info[markers.CHECKED_SEAL] = checked.is_sealed
         get_dialect(connection).watch(connection, checked.marker, self._witnesses)
 
     def note_outcome(self, outcome: object) -> None:
@@ -143,9 +147,8 @@ class LossDetector:
             or _find_step_back(found, is_new=False)
         ):
             return None
-        return partial(
-            self._accept, _Checked(found.here, found.pause), found.here.loss_token, None, None
-        )
+        checked = _Checked(found.here, found.pause, found.is_sealed)
+        return partial(self._accept, checked, found.here.loss_token, None, None)
 
     def check(
         self,
@@ -190,10 +193,12 @@ class LossDetector:
                 if loss.may_lack_holds:
                     pause = self._start_pause(found, loss, token, missing, now_ms)
                 marker = _record_loss(marker, loss, token, pause, now_ms)
-        marker, proven = found.dialect.seal_store(connection, marker, self._witnesses)
+        marker, proven = found.dialect.leave_traces(connection, marker, self._witnesses)
         if found.stored != StoredMarker(marker, is_copy=False):
             marker = reserved_rows.write_marker(connection, marker)
-        return partial(self._accept, _Checked(marker, pause), proven, loss, warning)
+        return partial(
+            self._accept, _Checked(marker, pause, found.is_sealed), proven, loss, warning
+        )
 
     def _start_pause(
         self, found: _Findings, loss: Loss, token: int, missing: MissingHold | None, now_ms: int

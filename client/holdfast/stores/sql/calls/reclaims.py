@@ -250,7 +250,10 @@ def _restore_request(
     fences = [hold.find_group_token(key) for key in granted.keys if is_shared]
     row = {"token": granted.token, "outcome": outcomes.encode_grant(granted, fences)}
     if stored is None:
-        outcomes.insert_request(connection, request, "granted", **row)
+        outcomes.insert_request(connection, request, outcomes.RESTORED, **row)
     elif stored.state == "waiting":
         waiter = outcomes.Waiter(request.session, request.request_id, request.keys, stored.number)
-        outcomes.end_wait(connection, waiter, "granted", **row)
+        outcomes.end_wait(connection, waiter, outcomes.RESTORED, **row)
+    else:
+        return
+    outcomes.confirm_restored_grant(connection, request, **row)

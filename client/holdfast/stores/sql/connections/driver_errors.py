@@ -21,7 +21,7 @@ DEADLOCK_STATES: Final = ("40001", "40P01")
 
 _MYSQL_STATES: Final = {
     **dict.fromkeys((1021, 1114), "53100"),  # the disk or the table is full
-    **dict.fromkeys((1044, 1142, 1143, 1227, 1370), "42501"),  # a privilege is missing
+    **dict.fromkeys((1044, 1142, 1143, 1227, 1370, 1419), "42501"),  # a privilege is missing
     **dict.fromkeys((1290, 1792, 1836), READ_ONLY_STATE),
     **dict.fromkeys((1213, 3101), "40P01"),  # a deadlock, or a conflict in Group Replication
     **dict.fromkeys((1049, 1146), "42P01"),  # the database or the table is missing

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol
 
 import sqlalchemy as sa
@@ -81,6 +82,7 @@ class Dialect(ABC):
     * rows: `build_upsert`, `lock_many_rows`
     * counters: `send_token_draw`, `draw_tokens`, `send_number_draw`, `read_last_token`, `raise_token_floor`
     * tables: `list_objects`, `migrate_tables`, `prepare_tables`, `has_due_index`, `add_due_index`
+    * seals: `list_seal_triggers`, `create_seal_triggers`, `drop_seal_triggers`
     * signs of lost data: `watch`, `identify_store`, `list_losses`
 
     The other methods have defaults. Those that run SQL assume RETURNING, so check them against the new database.
@@ -379,6 +381,32 @@ class Dialect(ABC):
         """Return the message, with its remedy, if a statement has failed for a lack of privileges or the like."""
         return None
 
+    def take_ddl_turn(self, connection: Connection, blocked: str) -> AbstractContextManager[None]:
+        """Lock out other clients' migrations and changes of a seal, for DDL behind which all workers would wait.
+
+        Raises:
+            Refusal: With the message `blocked`, if another client has the turn, or a long transaction is in the way.
+        """
+        return nullcontext()
+
+    # -- the triggers of a seal (`schema/seal_triggers.py`)
+
+    @abstractmethod
+    def list_seal_triggers(self, connection: Connection) -> frozenset[str]:
+        """Return the names of the triggers that are in effect."""
+
+    @abstractmethod
+    def create_seal_triggers(self, connection: Connection) -> None:
+        """Create the missing triggers, so that no grant commits after this transaction has sealed the row of the move.
+
+        Raises:
+            Unsuitable: The role may not do that.
+        """
+
+    @abstractmethod
+    def drop_seal_triggers(self, connection: Connection) -> None:
+        """Drop the triggers."""
+
     # -- signs of lost data
 
     @abstractmethod
@@ -407,7 +435,7 @@ class Dialect(ABC):
         """Return whether the tables, which have no marker, stand in the place of earlier ones."""
         return False
 
-    def seal_store(
+    def leave_traces(
         self, connection: Connection, marker: Marker, witnesses: Witnesses
     ) -> tuple[Marker, int]:
         """Leave the traces that a later check looks for. Return the marker that names them, and a token that is durable."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
-from holdfast.stores.sql.losses.markers import CHECKED_PAUSE
+from holdfast.stores.sql.losses.markers import CHECKED_PAUSE, CHECKED_SEAL
 from holdfast.stores.sql.schema.lookups import select_by_index
 from holdfast.stores.sql.schema.statements import IS_SESSION_ALIVE
 from holdfast.stores.sql.schema.tables import now_ms, queue, records, requests, sessions
@@ -18,6 +18,7 @@ ACKNOWLEDGED_MAX: Final = 128
 """The number of acknowledged outcomes after which an acquire takes the general transaction, because that deletes them."""
 ACKNOWLEDGED_IN_BATCH_MAX: Final = 8 * ACKNOWLEDGED_MAX
 """The number after which all acquires of a batch do so."""
+_NEVER_MS: Final = 2**62
 
 KEY: Final = sa.bindparam("a_key", type_=sa.Text)
 SESSION: Final = sa.bindparam("a_session", type_=sa.Text)
@@ -68,7 +69,9 @@ def bind_request(connection: sa.Connection, request: StoreAcquireRequest) -> dic
 
 
 def read_pause_end_ms(connection: sa.Connection) -> int:
-    """Return the value of the parameter `pause_ends_ms`."""
+    """Return the value of the parameter `pause_ends_ms`. To the fast paths, a known seal is a pause without an end."""
+    if connection.info[CHECKED_SEAL]:
+        return _NEVER_MS
     pause = connection.info[CHECKED_PAUSE]
     return 0 if pause is None else int(pause.ends_ms)
 

@@ -36,6 +36,8 @@ CHECKED_STAMP: Final = "holdfast_stamp"
 """The key in `Connection.info` of the value that `current_stamp` has while the store matches the last checked marker."""
 CHECKED_PAUSE: Final = "holdfast_pause"
 """The key in `Connection.info` of the latest `Pause` at the last check, or of None. It is absent while a client has only read."""
+CHECKED_SEAL: Final = "holdfast_seal"
+"""The key in `Connection.info` of whether the store was sealed for a move at the last check."""
 TOKENS_DRAWN_MAX: Final = 1_000_000
 """The most tokens that a role without the right to set the counter skips by drawing them, which takes less than a second."""
 

@@ -38,7 +38,7 @@ from holdfast.stores.sql.dialect.base import (
 )
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.losses.markers import Loss, Server
-from holdfast.stores.sql.mysql import signs, tables
+from holdfast.stores.sql.mysql import seals, signs, tables
 from holdfast.stores.sql.mysql.fast_path import MysqlLocks
 from holdfast.stores.sql.mysql.flushing import require_flushed_commits
 from holdfast.stores.sql.mysql.tables import token_rows
@@ -283,6 +283,10 @@ class MysqlDialect(Dialect):
     are_tables_ready = staticmethod(tables.are_tables_ready)
     prepare_tables = staticmethod(tables.prepare_tables)
     migrate_tables = staticmethod(tables.migrate_tables)
+    take_ddl_turn = staticmethod(tables.take_ddl_turn)
+    list_seal_triggers = staticmethod(seals.list_triggers)
+    create_seal_triggers = staticmethod(seals.create_triggers)
+    drop_seal_triggers = staticmethod(seals.drop_triggers)
 
     def require_privileges(self, connection: Connection, placement: Placement | None) -> None:
         tables.require_privileges(connection)
@@ -322,7 +326,7 @@ class MysqlDialect(Dialect):
 
     list_losses = staticmethod(signs.list_losses)
 
-    def seal_store(
+    def leave_traces(
         self, connection: Connection, marker: Marker, witnesses: Witnesses
     ) -> tuple[Marker, int]:
         connection.execute(self.record_upsert, tables.SENTINEL | {"recovering": marker.loss_ms})

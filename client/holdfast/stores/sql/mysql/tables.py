@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import shlex
 import time
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -45,7 +46,7 @@ from holdfast.stores.sql.schema.tables import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
     from sqlalchemy import Connection, Row
 
@@ -53,7 +54,7 @@ POLL_SECONDS: Final = 0.05
 POLLS_BEFORE_REPAIR: Final = 30
 """How often a client must find the same tables missing before it creates them."""
 MIGRATION_WAIT_SECONDS: Final = 1
-"""How long a client waits to add a column, while all workers wait behind it. MySQL has no shorter timeout."""
+"""How long a client waits to add a column or a trigger, while all workers wait behind it. MySQL has no shorter timeout."""
 MIGRATION_PAUSE_SECONDS: Final = 3.0
 """How long the workers run undisturbed after such a wait was in vain."""
 
@@ -156,20 +157,30 @@ def _join_statements(*statements: str) -> str:
 def migrate_tables(connection: Connection, missing: Collection[str]) -> None:
     """Do what `Dialect.migrate_tables` describes. A table on which the account has no privilege seems to be missing too."""
     _require_steady_state(connection, list_objects, list_objects(connection))
-    if not connection.exec_driver_sql(f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)").scalar():
-        raise overloaded_refusal(migration.BLOCKED)
     try:
-        connection.exec_driver_sql(f"SET lock_wait_timeout = {MIGRATION_WAIT_SECONDS}")
-        # Another client may have been faster.
-        for step in _list_migration_steps(migration.ADDITIONS - list_objects(connection)):
-            connection.exec_driver_sql(step)
+        with take_ddl_turn(connection, migration.BLOCKED):
+            # Another client may have been faster.
+            for step in _list_migration_steps(migration.ADDITIONS - list_objects(connection)):
+                connection.exec_driver_sql(step)
     except DBAPIError as error:
         if get_sqlstate(error) in DDL_DENIED:
             raise _build_refusal(connection, missing, describe_driver_error(error)) from error
+        raise
+
+
+@contextmanager
+def take_ddl_turn(connection: Connection, blocked: str) -> Iterator[None]:
+    """Do what `Dialect.take_ddl_turn` describes. The turn ends with the block, and so before the transaction does."""
+    if not connection.exec_driver_sql(f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)").scalar():
+        raise overloaded_refusal(blocked)
+    try:
+        connection.exec_driver_sql(f"SET lock_wait_timeout = {MIGRATION_WAIT_SECONDS}")
+        yield
+    except DBAPIError as error:
         if not is_transient(error):
             raise
         connection.exec_driver_sql(f"DO SLEEP({MIGRATION_PAUSE_SECONDS})")
-        raise overloaded_refusal(migration.BLOCKED) from error
+        raise overloaded_refusal(blocked) from error
     finally:
         if not connection.invalidated:
             connection.exec_driver_sql("SET lock_wait_timeout = @@innodb_lock_wait_timeout")

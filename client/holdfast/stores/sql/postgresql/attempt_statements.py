@@ -24,6 +24,7 @@ from holdfast.stores.sql.dialect.fast_conditions import KEY, REQUEST, SESSION
 from holdfast.stores.sql.losses.markers import STORED_PERIODS
 from holdfast.stores.sql.postgresql import fast_statements, payloads
 from holdfast.stores.sql.postgresql.fast_statements import TOKEN, VERSION
+from holdfast.stores.sql.rows.move_rows import IS_SEALED
 from holdfast.stores.sql.rows.once_rows import SELECT_BY_TOKEN
 from holdfast.stores.sql.schema.lookups import has_row, select_by_index, select_newest, unindexed
 from holdfast.stores.sql.schema.statements import (
@@ -85,6 +86,7 @@ LOOK_AT_KEY: Final = select_newest(
         IS_SESSION_ALIVE,
         sessions.c.settled < REQUEST,
         ~has_row(sa.select(inline(1)).where(IS_THE_REQUEST)),
+        ~IS_SEALED,  # the answer to a duplicate writes nothing, and so meets no trigger
         # A replica, or a former primary, may still have a result that an operator has withdrawn.
         sa.func.current_setting(inline("transaction_read_only")) == inline("off"),
     ),

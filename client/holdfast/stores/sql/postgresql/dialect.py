@@ -29,6 +29,7 @@ from holdfast.stores.sql.postgresql import (
     payloads,
     poolers,
     schemas,
+    seals,
     signs,
     tables,
 )
@@ -302,6 +303,10 @@ class PostgresDialect(Dialect):
     add_due_index = staticmethod(tables.add_due_index)
     list_objects = staticmethod(tables.list_objects)
     migrate_tables = staticmethod(tables.migrate_tables)
+    take_ddl_turn = staticmethod(tables.take_ddl_turn)
+    list_seal_triggers = staticmethod(seals.list_triggers)
+    create_seal_triggers = staticmethod(seals.create_triggers)
+    drop_seal_triggers = staticmethod(seals.drop_triggers)
     require_privileges = staticmethod(tables.require_privileges)
 
     def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:

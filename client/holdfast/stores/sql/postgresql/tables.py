@@ -11,6 +11,7 @@ the domain, it never changes, and every role can read it.
 from __future__ import annotations
 
 import shlex
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from sqlalchemy import func, select, text
@@ -41,7 +42,7 @@ from holdfast.stores.sql.schema.tables import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Iterator, Sequence
 
     from sqlalchemy import Connection, Table
 
@@ -53,11 +54,11 @@ due_index.dialect_kwargs["postgresql_where"] = tables.IS_IN_DUE_INDEX
 INDEX_BUILD_SECONDS: Final = 3_600
 """The time limit for building an index, which includes waiting for the transactions that are older than the build."""
 MIGRATION_WAIT_MS: Final = 200
-"""How long a client waits to add a column. All workers wait behind it, and a running dump would keep them waiting."""
+"""How long a client waits to add a column or a trigger. All workers wait behind it, and a running dump would keep them waiting."""
 MIGRATION_PAUSE_SECONDS: Final = 1.0
 """How long the workers run undisturbed after such a wait was in vain."""
 MIGRATION_LOCK: Final = CREATION_LOCK + 1
-"""The id of the advisory transaction lock of the client whose turn it is to migrate."""
+"""The id of the advisory transaction lock of the client whose turn it is to migrate, or to change a seal."""
 
 _VERBATIM: Final = {"no_parameters": True}
 _IS_INDEX_VALID: Final = text(
@@ -125,21 +126,36 @@ def list_objects(connection: Connection) -> frozenset[str]:
 
 def migrate_tables(connection: Connection, missing: Collection[str]) -> None:
     """Do what `Dialect.migrate_tables` describes. The transaction must not have used `holdfast_locks`, or it could deadlock."""
-    if not connection.scalar(_MAY_ALTER, {"name": qualify_name(connection, locks.name)}):
+    if not may_alter(connection, locks):
         reason = "it does not own them, or may not create tables in their schema"
         raise _build_refusal(connection, missing, reason)
-    if not connection.scalar(select(func.pg_try_advisory_xact_lock(MIGRATION_LOCK))):
-        raise overloaded_refusal(migration.BLOCKED)
     try:
-        with connection.begin_nested():
+        with take_ddl_turn(connection, migration.BLOCKED):
             _add_column_and_shares(connection)
     except DBAPIError as error:
         if get_sqlstate(error) in DDL_DENIED:
             raise _build_refusal(connection, missing, describe_driver_error(error)) from error
+        raise
+
+
+def may_alter(connection: Connection, table: Table) -> bool:
+    """Return whether the role owns `table`, and may create objects in its schema."""
+    return bool(connection.scalar(_MAY_ALTER, {"name": qualify_name(connection, table.name)}))
+
+
+@contextmanager
+def take_ddl_turn(connection: Connection, blocked: str) -> Iterator[None]:
+    """Do what `Dialect.take_ddl_turn` describes. The turn lasts until the transaction ends."""
+    if not connection.scalar(select(func.pg_try_advisory_xact_lock(MIGRATION_LOCK))):
+        raise overloaded_refusal(blocked)
+    try:
+        with connection.begin_nested():
+            yield
+    except DBAPIError as error:
         if not is_transient(error):
             raise
         connection.exec_driver_sql(f"SELECT pg_sleep({MIGRATION_PAUSE_SECONDS})")
-        raise overloaded_refusal(migration.BLOCKED) from error
+        raise overloaded_refusal(blocked) from error
 
 
 def _add_column_and_shares(connection: Connection) -> None:
@@ -222,7 +238,7 @@ def add_due_index(connection: Connection) -> str | None:
     table, columns = qualify_name(connection, records.name), ", ".join(due_index.columns.keys())
     dropping = f"DROP INDEX CONCURRENTLY IF EXISTS {qualify_name(connection, str(due_index.name))}"
     creation = f"CREATE INDEX CONCURRENTLY IF NOT EXISTS {due_index.name} ON {table} ({columns}) WHERE {tables.IS_IN_DUE_INDEX}"
-    if not connection.scalar(_MAY_ALTER, {"name": table}):
+    if not may_alter(connection, records):
         return f"have the owner run `{creation}`"
     # The short wait gives way to another client's build, before the server could end that one as a deadlock.
     for step, lock_ms in ((dropping, 200), (creation, 0)):

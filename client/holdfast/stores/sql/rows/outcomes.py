@@ -28,7 +28,7 @@ from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from sqlalchemy import Connection, Row
 
@@ -38,6 +38,8 @@ DELETION_BATCH_SIZE: Final = 128
 """The number of acknowledged outcomes that are deleted together. Each batch also writes a new version of the session's row."""
 ACKNOWLEDGED_KEPT: Final = 100
 """The number of acknowledged outcomes retained to answer retried releases."""
+RESTORED: Final = "restored"
+"""The state through which a grant that is put back passes within its transaction, so that the triggers of a seal admit it."""
 
 _encode_json: Final = msgspec.json.Encoder().encode
 _INSERT: Final = insert(requests).values(bind_all_columns(requests))
@@ -56,7 +58,7 @@ _IS_AFTER_DELETED: Final = requests.c.request_id > bindparam("deleted_before")
 _READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outcome).where(
     _MATCHES_HOLD, _IS_KEPT
 )
-_READ_WAITS: Final = select(requests.c.number, requests.c.outcome).where(
+_READ_WAITS: Final = select(requests.c.number, requests.c.request_id, requests.c.outcome).where(
     requests.c.session == bindparam("a_session"), _IS_KEPT, requests.c.state == "waiting"
 )
 _MARK_COMPLETED: Final = (
@@ -235,7 +237,7 @@ def insert_request(
 def insert_cancellation(
     connection: Connection, session: str, request_id: int, refusal: Refusal
 ) -> None:
-    """Refuse a request that has not arrived yet. Its fingerprint is null, so `replay_outcome` refuses whatever has this id."""
+    """Refuse a request that has no row yet. Its fingerprint is null, so `replay_outcome` refuses whatever has this id."""
     row = {"session": session, "request_id": request_id, "names": "[]", "state": "refused"}
     connection.execute(insert(requests).values(**row, outcome=encode_refusal(refusal)))
 
@@ -248,6 +250,20 @@ def read_wait_details(
     results = [send(connection, _READ_WAITS, {"a_session": each}) for each in waiting_sessions]
     stored = {each.number: each.outcome for rows in results for each in rows}
     return {each.number: decode_wait_details(stored.get(each.number)) for each in waiters}
+
+
+def read_waiting_requests(connection: Connection, session_ids: Iterable[str]) -> dict[int, int]:
+    """Return the ids of the waiting requests of these sessions, by their number in the queues."""
+    results = [send(connection, _READ_WAITS, {"a_session": each}) for each in session_ids]
+    return {each.number: each.request_id for rows in results for each in rows}
+
+
+def confirm_restored_grant(
+    connection: Connection, request: StoreAcquireRequest, **values: Any
+) -> None:
+    """Change the state of a request from `RESTORED` to "granted"."""
+    named = {"a_session": request.session, "a_request": request.request_id}
+    send(connection, _DECIDE, {**named, "state": "granted", **values})
 
 
 def end_wait(connection: Connection, waiter: Waiter, state: str, **values: Any) -> None:

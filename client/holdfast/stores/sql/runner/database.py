@@ -45,7 +45,7 @@ from holdfast.stores.sql.losses.markers import LossSuspected
 from holdfast.stores.sql.rows.key_rows import CHANGED_KEYS, SessionOverdue, expire_if_overdue
 from holdfast.stores.sql.runner.budget import divide_connections
 from holdfast.stores.sql.runner.kept import KeptConnections, Loan, close_connection
-from holdfast.stores.sql.schema import migration, namespaces, tables
+from holdfast.stores.sql.schema import migration, namespaces, seal_triggers, tables
 from holdfast.stores.waiting import wake_polling_waiters
 from holdfast.wire import DISK_LIMIT, Code
 
@@ -67,7 +67,7 @@ TRANSACTION_TRIES_MAX: Final = 4
 
 
 class _TablesNotChecked(Exception):
-    """The connection leads to a server or file whose tables have not been checked yet, or a table is missing."""
+    """The connection leads to a server or file whose tables have not been checked yet, a table is missing, or a seal is new."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -538,7 +538,9 @@ class Database:
 
 
 def _is_check_outdated(error: DBAPIError) -> bool:
-    """Return whether a statement has met another server, or missed a table or the column that a restored older dump lacks."""
+    """Return whether a statement has met a seal or another server, or missed a table or a column that an older dump lacks."""
+    if seal_triggers.MESSAGE_PREFIX in describe_driver_error(error):
+        return True
     if driver_errors.is_table_altered(error):
         return tables.DETAILS_COLUMN in describe_driver_error(error)
     return driver_errors.is_table_missing(error) or driver_errors.has_met_other_server(error)

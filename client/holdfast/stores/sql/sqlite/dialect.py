@@ -30,7 +30,7 @@ from holdfast.stores.sql.schema.tables import (
     requests,
     store,
 )
-from holdfast.stores.sql.sqlite import pool, statistics, wake_sockets
+from holdfast.stores.sql.sqlite import pool, seals, statistics, wake_sockets
 from holdfast.stores.sql.sqlite.engine import (
     diagnose_open_failure,
     has_met_full_disk,
@@ -194,6 +194,9 @@ class SqliteDialect(Dialect):
         connection.execute(sa.update(store).where(store.c.token < floor).values(token=floor))
 
     prepare_tables = staticmethod(migration.prepare_tables)
+    list_seal_triggers = staticmethod(seals.list_triggers)
+    create_seal_triggers = staticmethod(seals.create_triggers)
+    drop_seal_triggers = staticmethod(seals.drop_triggers)
 
     def list_objects(self, connection: Connection) -> frozenset[str]:
         column = connection.exec_driver_sql(migration.SQLITE_DETAILS_IN_CATALOG).scalars()
@@ -267,7 +270,7 @@ class SqliteDialect(Dialect):
         if stored.marker.records != here.records:
             yield inspection.describe_lost_records(connection)
 
-    def seal_store(
+    def leave_traces(
         self, connection: Connection, marker: Marker, witnesses: Witnesses
     ) -> tuple[Marker, int]:
         connection.exec_driver_sql(
