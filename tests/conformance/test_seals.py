@@ -14,7 +14,7 @@ from holdfast.portable import MOVE_ADDRESS_BYTES_MAX, PortableDoubt, PortableRec
 
 from .sites import Stall
 
-STORES = ("memory", "cluster")
+STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster")
 OPERATOR = {"operator": "on-call", "reason": "checked"}
 OTHER = """postgresql://db/it's "100%" \\ größer?a=%s&b=$1"""
 SEALED_STAGES = ("leaving", "left", "reserved", "receiving")
