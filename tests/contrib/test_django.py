@@ -69,6 +69,14 @@ def test_command_fails_with_conflict_code_when_lock_is_held(locks: Locks) -> Non
     assert isinstance(caught.value.__cause__, holdfast.NotAcquired)
 
 
+def test_command_on_a_sealed_store_is_not_skipped_and_asks_for_a_later_run(locks: Locks) -> None:
+    with locks.client() as client:
+        client.change_move(None, holdfast.MoveState("m1", "left", "there", "olga"))
+        with pytest.raises(CommandError, match="have moved to there") as caught:
+            call_command(command(never, lock_when_held="skip"))
+    assert caught.value.returncode == exit_codes.UNREACHABLE
+
+
 def test_command_in_skip_mode_is_skipped_when_lock_is_held(locks: Locks) -> None:
     stderr = io.StringIO()
     with locks.client() as client:

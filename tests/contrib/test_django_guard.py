@@ -21,6 +21,7 @@ from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.contrib._django_address import build_address
 from holdfast.contrib.celery import LockedTask, OnceTask, client_of
 from holdfast.contrib.django import LockedCommand, get_client
+from holdfast.portable import MoveState
 from holdfast.testing import check_handler
 from kit.django_projects import append_to_files, build_database_settings, run_python
 from kit.mysql import to_sqlalchemy_url
@@ -81,10 +82,11 @@ WRITES = {
     "start_verification": lambda hf: hf.start_verification(**BY),
     "end_verification": lambda hf: hf.end_verification(**BY),
     "import_records": lambda hf: hf.import_records([], floor=1, operator="ann"),
+    "change_move": lambda hf: hf.change_move(None, MoveState("a", "left", "b", "ann")),
 }
 READS = {
     "status", "statuses", "reports", "read_lock", "is_locked", "list_locks", "watch", "history", "history_page", "export_history",
-    "explain", "closures", "all_closures", "verification_periods", "read_records",
+    "explain", "closures", "all_closures", "verification_periods", "read_records", "read_move",
 }  # fmt: skip
 
 

@@ -444,3 +444,18 @@ async def test_work_that_only_returns_a_coroutine_has_failed(cluster: Cluster, c
     assert not status.is_leading
     assert "forget_await returned a coroutine" in caplog.text
     await stop(task)
+
+
+async def test_candidate_warns_once_a_minute_on_a_sealed_store_and_leads_when_it_grants(
+    cluster: Cluster, stand: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    operator = cluster.connect()
+    sealed = await operator.change_move(None, holdfast.MoveState("m1", "reserved", "there", "olga"))
+    candidate = await stand()
+
+    await cluster.advance(90)
+
+    assert (candidate.grants, caplog.text.count("the move from there is not verified")) == ([], 2)
+    await operator.change_move(sealed, holdfast.MoveState("m1", "arrived", "there", "olga"))
+    await cluster.advance(2)
+    assert candidate.is_working

@@ -126,6 +126,35 @@ async def test_period_of_this_tree_refuses_wherever_its_rules_run(
     await check_finished_work_is_not_repeated(current, previous, "after the period")
 
 
+@pytest.mark.parametrize(("store", "creator"), [pytest.param("cluster", "current", marks=NODES)])
+async def test_sealed_cluster_refuses_the_previous_release_with_an_error_that_it_requeues(
+    store, workers
+):
+    current, previous = workers
+    await previous("deliver", ["done"])
+    waiter = asyncio.create_task(
+        previous("report_refusal", "acquire", "exclusive", "start/current", PATIENCE_SECONDS)
+    )
+    await until(lambda: current("count_waiters", "start/current"))
+
+    assert await current("seal", "postgresql://db/locks") is None
+
+    calls = [("acquire", kind, "free") for kind in ("exclusive", "shared", "permit")]
+    calls += [("deliver", [order]) for order in ("done", "new")]
+    for name, text in [await waiter, *[await previous("report_refusal", *it) for it in calls]]:
+        assert (name, "have moved to postgresql://db/locks" in text) == ("ClusterReplaced", True)
+    await previous("release", "start/previous")
+
+
+@pytest.mark.parametrize(("store", "creator"), [pytest.param("cluster", "previous", marks=NODES)])
+@pytest.mark.release
+async def test_node_of_the_previous_release_is_not_sealed_and_the_error_says_to_upgrade(
+    store, workers
+):
+    _, current = workers
+    assert "upgrade every node" in await current("seal", "postgresql://db/locks")
+
+
 @pytest.mark.parametrize(("store", "creator"), [("sqlite", "previous")])
 async def test_period_that_the_previous_release_has_begun_never_refuses(store, workers):
     previous, current = workers

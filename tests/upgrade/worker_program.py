@@ -81,6 +81,23 @@ class Worker:
     async def list_periods(self):
         return [each.cause for each in await self._client.verification_periods()]
 
+    async def seal(self, other):
+        """Seal the store, and return None, or the text of the refusal."""
+        try:
+            await self._client.change_move(
+                None, holdfast.MoveState("m1", "left", other, self._name)
+            )
+        except holdfast.Refused as refusal:
+            return str(refusal)
+        return None
+
+    async def report_refusal(self, method, *arguments):
+        """Call a method that must be refused, and return the name and the text of its error."""
+        try:
+            return await getattr(self, method)(*arguments)
+        except holdfast.Refused as refusal:
+            return [type(refusal).__name__, str(refusal)]
+
     async def send_mail(self, order):
         """Call a `once` handler without a lookup, and return its result or the name of its refusal."""
 

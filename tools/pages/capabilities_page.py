@@ -107,6 +107,7 @@ If the disk fills while the handler runs, the key is left in doubt. |
 A key in doubt never expires. |
 | ages | The age of a doubt and the time at which a pending key is due are measured by that clock too. \
 After a crash, the age counts from the end of the lease. |
+| moves | A SQL store can be sealed for `holdfast move`, as a cluster can. Redis has neither records nor a seal. |
 | `resolve` | There is no history. The client logs the operator, the reason, the key, \
 and its results before and after at level INFO. |
 """

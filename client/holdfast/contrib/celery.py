@@ -55,11 +55,13 @@ from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.once.collisions import register_template, share_templates
 from holdfast.options import LockOptions, SkippableOptions
 from holdfast.payments.function import register_outcomes
+from holdfast.runtime.clock import boot_seconds
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.contexts import CONTEXT_LABEL_BYTES_MAX
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator
 from holdfast.runtime.logs import log
+from holdfast.runtime.warning_summary import WarningSummary
 from holdfast.transactions import keeping
 from holdfast.wire import Code
 
@@ -126,6 +128,7 @@ _TRANSIENT_ERRORS: Final = (
     holdfast.LimitReached,
     holdfast.ClusterReplaced,
     holdfast.RecordsLost,
+    holdfast.Sealed,
     holdfast.LockLost,
     SoftTimeLimitExceeded,
 )
@@ -134,6 +137,8 @@ _FINAL_ERRORS: Final = (holdfast.AlreadyDone, holdfast.InDoubt)
 
 _calls: Final[ContextVar[tuple[tuple[object, Any], ...]]] = ContextVar("holdfast tasks", default=())
 """The running tasks of this thread or greenlet, each with the state of its call; the innermost is last."""
+
+_seal_warnings: Final = WarningSummary(boot_seconds)
 
 _clients: weakref.WeakKeyDictionary[Celery, holdfast.Client] = weakref.WeakKeyDictionary()
 
@@ -303,6 +308,8 @@ class _LockingTask(_Task):
         attempts = int(self.request.get(ATTEMPTS_HEADER) or 0)
         if attempts >= self.lock_attempts_max:
             raise error
+        if isinstance(error, holdfast.Sealed):  # a worker that was forgotten in a move must show
+            _seal_warnings.warn("task %s cannot run: %s", self.request.id, error)
         counts = {ATTEMPTS_HEADER: attempts + 1, **headers}
         self._publish_again(error, _choose_backoff(attempts), counts)
 

@@ -59,7 +59,7 @@ from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import detect_unawaited_calls
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
     from datetime import datetime
 
     from holdfast.connection.requester import Requester
@@ -711,11 +711,11 @@ class ClusterCalls:
             The state of the move, or None if the store has never taken part in one.
 
         Raises:
-            Refused: The request is not allowed.
+            Refused: The request is not allowed, or the node is too old.
             Unreachable: No node responded in time.
             Unsuitable: The store is Redis.
         """
-        return decode_response(await self._send_read_request(ReadMoveBody()), MoveView).move
+        return await _read_move_view(self._send_read_request(ReadMoveBody()))
 
     async def change_move(self, expected: MoveState | None, new: MoveState) -> MoveState | None:
         """Set the state of the store's move to `new`, if it is still `expected`. Each step of `holdfast move` is such a change.
@@ -737,8 +737,7 @@ class ClusterCalls:
         """
         for state in filter(None, (expected, new)):
             _check_texts_are_encodable(state)
-        request = bodies.ChangeMoveBody(new, expected)
-        return decode_response(await self._request_or_raise(request), MoveView).move
+        return await _read_move_view(self._request_or_raise(bodies.ChangeMoveBody(new, expected)))
 
     # -- requests
 
@@ -777,6 +776,16 @@ class ClusterCalls:
     def _check_open(self) -> None:
         if self._is_closed:
             raise ClientClosed("the client was closed")
+
+
+async def _read_move_view(response: Awaitable[Any]) -> MoveState | None:
+    try:
+        return decode_response(await response, MoveView).move
+    except Refused as error:
+        if error.code != wire.Code.NOT_FOUND:
+            raise
+        message = "this node knows no moves; upgrade every node of the cluster first, and check with `holdfast doctor`"
+        raise Refused(message, code=error.code, detail=error.detail, status=error.status) from error
 
 
 def _check_texts_are_encodable(struct: msgspec.Struct) -> None:

@@ -42,6 +42,7 @@ _TRANSIENT_ERRORS: Final = (
     errors.UnknownOutcome,
     errors.SessionLost,
     errors.LimitReached,
+    errors.Sealed,
 )
 
 
@@ -161,6 +162,7 @@ class TaskDriver:
         self._links = links
         self._clock = clock
         self._notify = notify
+        self._sealed: dict[Any, bool] = {}  # whether a seal has caused a client's latest pause
         self._tasks: list[asyncio.Task[None]] = []  # ordered, so that a simulated run repeats
         self._waited_until = -math.inf
         self.wake: asyncio.Event = asyncio.Event()
@@ -236,6 +238,7 @@ class TaskDriver:
         except Exception as error:  # noqa: BLE001 - the caller of `run` gets it from `errors`
             if scheduler.every is not None and isinstance(error, _TRANSIENT_ERRORS):
                 if (seconds := scheduler.pause_client(client, self._read_time())) is not None:
+                    self._sealed[client] = isinstance(error, errors.Sealed)
                     self._notify(f"{error}; trying again in {seconds:g} s")
                 return
             self.errors.append(error)
@@ -258,7 +261,8 @@ class TaskDriver:
             self._scheduler.add_page(handler, sweep, page, cursor, self._read_time())
         finally:
             sweep.requested_at = None
-        if self._scheduler.resume_client(handler.client, self._read_time()):
+        is_resumed = self._scheduler.resume_client(handler.client, self._read_time())
+        if is_resumed and not self._sealed.get(handler.client):  # a sealed store answers reads
             self._notify("the store answers again")
         self.wake.set()
         await self._write_heartbeats(link)

@@ -18,6 +18,7 @@ from holdfast.errors import (
     NotAcquired,
     PayloadMismatch,
     Pending,
+    Sealed,
     UnknownOutcome,
     Unreachable,
     Unsuitable,
@@ -272,7 +273,8 @@ class KeyLookup:
             return self._report("no_arguments", str(error))
         if error is not call.user_error:
             if isinstance(
-                error, Unreachable | UnknownOutcome | Unsuitable | ClientClosed | ClusterReplaced
+                error,
+                Unreachable | UnknownOutcome | Unsuitable | ClientClosed | ClusterReplaced | Sealed,
             ):
                 raise error
             if isinstance(error, AlreadyDone) and error.closed.key == self._closed.key:

@@ -62,6 +62,12 @@ export class ClusterReplaced extends Refused {}
  */
 export class RecordsLost extends Refused {}
 
+/**
+ * The cluster grants nothing, because its locks and records move to another store, or have not fully arrived from one. Nothing
+ * has run; deliver the message again. The error names the other store.
+ */
+export class Sealed extends Refused {}
+
 /** The client was closed, so nothing has run. Stop a queue's worker before its client. */
 export class ClientClosed extends HoldfastError {}
 
@@ -106,6 +112,7 @@ for (const [value, kind] of Object.entries({
   Refused,
   ResultNotReadable,
   ResultNotStorable,
+  Sealed,
   UnknownOutcome,
   Unreachable,
   Unsuitable,
@@ -157,5 +164,7 @@ const REFUSALS = new Map([
 export function errorFromProblem(problem: Problem, subject: string): HoldfastError {
   if (problem.code === "cluster_replaced" && problem.field === "verify")
     return new RecordsLost(problem, subject);
+  if (problem.code === "cluster_replaced" && problem.field === "seal")
+    return new Sealed(problem, subject);
   return new (REFUSALS.get(problem.code) ?? Refused)(problem, subject);
 }

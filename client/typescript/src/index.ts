@@ -22,6 +22,7 @@ export {
   Refused,
   ResultNotReadable,
   ResultNotStorable,
+  Sealed,
   UnknownOutcome,
   Unreachable,
   Unsuitable,

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
-import { ClusterReplaced, connect, NOT_DONE, RecordsLost, Refused } from "../dist/index.mjs";
+import { ClusterReplaced, connect, NOT_DONE, RecordsLost, Refused, Sealed } from "../dist/index.mjs";
 import { HEALTHY, problem, startNode } from "./nodes.mjs";
 import { sleep } from "./time.mjs";
 
@@ -130,16 +130,16 @@ test("a recover with verify: false is not asked for a pending key that was reope
   await hf.close();
 });
 
-test("the field of cluster_replaced tells RecordsLost from ClusterReplaced", async (t) => {
-  for (const field of ["verify", undefined]) {
+test("the field of cluster_replaced tells RecordsLost, Sealed and ClusterReplaced apart", async (t) => {
+  for (const field of ["verify", "seal", undefined]) {
     const refuse = () => ({ ...problem(409, "cluster_replaced"), field });
     const hf = connect((await startNode(t, { "locks/acquire": refuse })).url);
     const error = await hf
       .once("k", () => assert.fail())({})
       .catch((each) => each);
     assert.deepEqual(
-      [Refused, RecordsLost, ClusterReplaced].map((each) => error instanceof each),
-      [true, field === "verify", field !== "verify"],
+      [Refused, RecordsLost, Sealed, ClusterReplaced].map((each) => error instanceof each),
+      [true, field === "verify", field === "seal", field === undefined],
     );
     await hf.close();
   }

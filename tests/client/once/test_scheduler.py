@@ -353,6 +353,25 @@ async def test_poisoned_keys_do_not_keep_a_new_doubt_waiting(shop, poisoned, del
     assert await shop.measure_delay(provider) <= delay_max
 
 
+async def test_sealed_store_is_named_once_in_each_interval_and_used_again_afterwards(shop):
+    provider = shop.add()
+    await provider.send("lost", 20)
+    sealed = await shop.hf.change_move(None, holdfast.MoveState("m1", "leaving", "there", "olga"))
+    with pytest.raises(holdfast.Sealed):
+        await provider.collect("new")
+    shop.start(provider)
+
+    await shop.cluster.advance(160)
+
+    assert provider.asked == []
+    assert 1 <= len(shop.notices) <= 11
+    assert all("are moving to there" in each for each in shop.notices)
+    await shop.hf.change_move(sealed, holdfast.MoveState("m1", "called_off", "there", "olga"))
+    await shop.cluster.advance(60)
+    assert sorted(provider.booked) == [f"lost{number:03}" for number in range(20)]
+    assert (await shop.hf.read_lock("a/new")).closed is None
+
+
 async def test_unreachable_store_pauses_its_handlers_with_backoff_and_no_others(shop):
     cut_off, healthy = shop.add(hf=shop.connect()), shop.add("b/{payment}")
     await cut_off.send("lost")

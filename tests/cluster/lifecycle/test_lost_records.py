@@ -113,6 +113,46 @@ async def test_redelivery_after_each_kind_of_restore_charges_nobody_twice(tmp_pa
         assert provider.charges.count(0) == 2
 
 
+@pytest.mark.release
+async def test_seal_needs_format_level_13_and_outlasts_a_crash_and_a_restore(tmp_path, new_cluster):
+    left, file = holdfast.MoveState("m1", "left", "postgresql://db/locks", "olga"), tmp_path / "b"
+
+    async def seal():
+        async with holdfast.connect(cluster.endpoints) as client:
+            return await client.change_move(None, left)
+
+    async def check_is_sealed():
+        with pytest.raises(holdfast.Sealed):
+            await deliver(provider, cluster, [0])
+        status = await run("status", "--endpoints", cluster.endpoints)
+        assert "have moved to postgresql://db/locks" in " ".join(status.stdout.split())
+
+    provider = OnceProvider()
+    async with new_cluster(
+        tmp_path / "cluster", nodes=1, settings="format_level_max: 12"
+    ) as cluster:
+        await deliver(provider, cluster, [0])
+        with pytest.raises(holdfast.Refused, match="until every node of the cluster runs this"):
+            await seal()
+        await cluster.kill("n1")
+        set_option(cluster, "format_level_max", 13)
+        await cluster.start("n1")
+        assert await seal() == left
+
+        await cluster.kill("n1")
+        await cluster.start("n1")
+        await check_is_sealed()
+
+        await run("backup", "--endpoints", cluster.endpoints, file)
+        await lose_data(cluster, 1)
+        await restore(cluster, file, "--holds", "drop")
+        await check_is_sealed()
+        doctor = await run(
+            "doctor", "--endpoints", cluster.endpoints, "--seconds", 0.1, exit_code=1
+        )
+        assert "BAD     seal: this store is sealed" in doctor.stdout
+
+
 @pytest.mark.parametrize("folder", ["level-6/bdd2cd1", "level-7", "level-12/0.8.0"])
 async def test_restore_of_an_older_format_level_lets_only_a_handler_with_a_lookup_run(
     tmp_path, new_cluster, folder

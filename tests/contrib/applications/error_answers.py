@@ -17,7 +17,7 @@ ANSWERS = (
     dict.fromkeys(ERRORS, UNKNOWN)
     | dict.fromkeys(("NotAcquired", "AlreadyDone", "KeyClosed", "Deadlock"), BUSY)
     | dict.fromkeys(
-        ("Unreachable", "UnknownOutcome", "RecordsLost", "ClusterReplaced"), UNAVAILABLE
+        ("Unreachable", "UnknownOutcome", "RecordsLost", "ClusterReplaced", "Sealed"), UNAVAILABLE
     )
 )
 

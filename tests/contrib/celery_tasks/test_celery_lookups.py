@@ -49,6 +49,17 @@ def test_task_without_a_lookup_is_requeued_until_the_period_after_a_restore_ends
     assert payments.deliver() == "charged"
 
 
+@both_classes
+def test_task_is_requeued_with_a_warning_while_the_store_is_sealed(payments, kind, caplog):
+    payments.define(kind)
+    client = client_of(payments.app)
+    sealed = client.change_move(None, holdfast.MoveState("m1", "receiving", "sqlite:///a", "ops"))
+    assert (payments.deliver(), len(payments.published), payments.body.call_count) == (Retry, 1, 0)
+    assert "the move from sqlite:///a is not verified" in caplog.text
+    client.change_move(sealed, holdfast.MoveState("m1", "arrived", "sqlite:///a", "ops"))
+    assert payments.deliver() == "charged"
+
+
 def test_task_with_a_lookup_runs_after_a_restore(payments):
     payments.define(OnceTask, once_verify=True)
     payments.find.return_value = holdfast.NOT_DONE

@@ -29,7 +29,7 @@ from holdfast.cli.layout import print_advice, print_wrapped
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json
 from holdfast.cli.records import periods
-from holdfast.health import diagnosis, doubts, grant_pause, reconcilers
+from holdfast.health import diagnosis, doubts, grant_pause, reconcilers, seal
 from holdfast.health.cluster_poll import (
     ClusterPoll,
     find_best_informed,
@@ -68,6 +68,7 @@ class _Diagnosis(NamedTuple):
     verified: list[holdfast.VerificationPeriod] | None = None
     reconciling: ReconcilerSummary | None = None
     pause: GrantPause | None = None
+    sealing: seal.SealReport = seal.SealReport()
 
 
 @click.command(short_help="Check the cluster's health and suggest remedies.")
@@ -90,11 +91,11 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
 
     The checks cover reachability, members and their addresses, refused data directories, leadership,
     replication lag, quorum, disk latency and space, clock drift, versions and format levels, certificate expiry,
-    differing settings, keys in doubt, reconcilers, backups, verification periods, and every limit that is 80 % used.
+    differing settings, keys in doubt, reconcilers, backups, verification periods, a seal, and every limit that is 80 % used.
     If the endpoints lead to different clusters, it reports only that.
 
     For a SQL or Redis store, they cover reachability and a pause of its grants. For a SQL store, they also cover keys in doubt,
-    reconcilers and verification periods.
+    reconcilers, verification periods and the seal of a move.
 
     \b
     Exit codes:
@@ -103,7 +104,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
       69  no node responded
     """
     is_store = find_store_kind(endpoints) is not None
-    findings, open_keys, verified, reconciling, pause = run_coroutine_or_exit(
+    findings, open_keys, verified, reconciling, pause, sealing = run_coroutine_or_exit(
         _diagnose_store(endpoints) if is_store else _poll_and_diagnose(endpoints, seconds)
     )
     if data_dir is not None:
@@ -117,6 +118,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
                 "periods": verified and [periods.period_to_json(each) for each in verified],
                 "reconcilers": reconciling and reconcilers.summary_to_json(reconciling),
                 "pause": grant_pause.pause_to_json(pause),
+                "move": sealing.to_json(),
             }
         )
     else:
@@ -164,7 +166,9 @@ async def _diagnose_sql_store(client: holdfast.AsyncClient, endpoints: str) -> _
         findings.append(Finding("procedure", "warning", (), seen, advice))
     if open_keys is not None:
         findings.append(doubts.build_finding(open_keys, reconciling))
-    return _Diagnosis(findings + of_reconcilers, open_keys, verified, reconciling)
+    sealing = await seal.check_seal(client)
+    findings += (*of_reconcilers, *sealing.findings)
+    return _Diagnosis(findings, open_keys, verified, reconciling, sealing=sealing)
 
 
 async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
@@ -181,14 +185,16 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
         of_periods, verified = (
             await periods.check_periods(client) if has_leader(second) else ([], None)
         )
+        sealing = await seal.check_seal(client) if has_leader(second) else seal.SealReport()
     now_ms = wall_time_ms()  # certificate expiry is in wall-clock time
     findings = diagnosis.diagnose(first, second, now_ms=now_ms)
     if open_keys is not None:
         named = doubts.build_finding(open_keys, reconcilers.find_reported_summary(second))
         findings = [named if each.check == doubts.CHECK else each for each in findings]
     findings = [*explain_stalls(findings, second), *await _check_http_addresses(second)]
-    findings = diagnosis.sort_by_severity(findings + of_periods)
-    return _Diagnosis(findings, open_keys, verified, reconcilers.find_reported_summary(second))
+    findings = diagnosis.sort_by_severity([*findings, *of_periods, *sealing.findings])
+    reconciling = reconcilers.find_reported_summary(second)
+    return _Diagnosis(findings, open_keys, verified, reconciling, sealing=sealing)
 
 
 async def _poll(client: holdfast.AsyncClient) -> ClusterPoll:

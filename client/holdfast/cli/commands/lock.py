@@ -112,7 +112,7 @@ def lock(
       1 (or -E)  KEY is held (or -w timed out), closed, in doubt or already done; COMMAND was not run
       1          KEY was declined, whatever -E says; COMMAND was not run
       2          invalid arguments, or no permission for KEY; COMMAND was not run
-      69         the cluster is unavailable, or a limit is reached; COMMAND was not run
+      69         the store is unavailable or sealed, or a limit is reached; COMMAND was not run
       75         the lock was lost, or not renewed in time; COMMAND's group was signalled to stop
       126        COMMAND cannot be executed
       127        COMMAND does not exist

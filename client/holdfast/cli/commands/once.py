@@ -144,7 +144,7 @@ def once(
       1 (or -E)  KEY is held (-n, or -w timed out); COMMAND was not run
       1          KEY is in doubt, pending or declined, or --recover failed, whatever -E says; COMMAND was not run
       2          invalid arguments, an unsuitable store, or no permission for KEY; COMMAND was not run
-      69         try again later: the store is unavailable, has lost records, or is at a limit; COMMAND was not run
+      69         try again later: the store is unavailable or sealed, has lost records, or is at a limit; COMMAND was not run
       75         the lock was lost; a running COMMAND was signalled to stop, and KEY is then in doubt
       126        COMMAND cannot be executed
       127        COMMAND does not exist

@@ -32,7 +32,7 @@ from holdfast.cli.output import (
     print_line,
     print_warning,
 )
-from holdfast.health import denials, doubts, grant_pause
+from holdfast.health import denials, doubts, grant_pause, seal
 from holdfast.health.availability import EMPTY_NODES_ADVICE
 from holdfast.health.cluster_poll import (
     ClusterPoll,
@@ -58,10 +58,10 @@ from holdfast.stores.address import parse_store_address
 @endpoints_option
 @json_option
 def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_json: bool) -> None:
-    """Show the cluster's leader, each node's state and log position, and the keys in doubt.
+    """Show the cluster's leader, each node's state and log position, the keys in doubt, and the seal of a move.
 
-    For a SQL or Redis store, show whether it responds, and whether its grants are paused; a pause does not change the exit code.
-    In JSON, such a store appears as a cluster of one node.
+    For a SQL or Redis store, show whether it responds, and whether its grants are paused. In JSON, such a store appears as a
+    cluster of one node. Neither a pause nor a seal changes the exit code.
 
     \b
     Exit codes:
@@ -79,7 +79,7 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         watching = watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)
         raise click.exceptions.Exit(run_coroutine_or_exit(watching))
     read = partial(_read, endpoints=endpoints)
-    views, poll, open_keys = call_client_or_exit(endpoints, read)
+    views, poll, open_keys, sealing = call_client_or_exit(endpoints, read)
     if (mixed := find_mixed_clusters(poll.views)) is not None:
         _exit_for_mixed_clusters(views, mixed, as_json=as_json)
     responses = {url: view for url, view in views.items() if isinstance(view, holdfast.ClusterInfo)}
@@ -92,13 +92,15 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
     doubt = describe_doubt_about_leader(poll)
     shown = best if best is None or doubt is None else replace(best, leader=None)
     if as_json:
-        print_json(_status_json(views, shown) | {"doubts": open_keys and open_keys.to_json()})
+        details = {"doubts": open_keys and open_keys.to_json(), "move": sealing.to_json()}
+        print_json(_status_json(views, shown) | details)
     else:
         if is_store:
             _print_store_status(views)
         else:
             _print_status(views, shown)
         _print_errors(views)
+        _print_seal(sealing)
         _print_doubts(open_keys)
     if (denial := denials.find_denial(views)) is not None:
         print_warning(str(denial))
@@ -120,11 +122,12 @@ StatusByUrl = dict[str, "holdfast.ClusterInfo | holdfast.HoldfastError"]
 
 
 class _Reading(NamedTuple):
-    """Each endpoint's status, the nodes' reports, of which a SQL or Redis store has none, and the keys in doubt."""
+    """Each endpoint's status, the nodes' reports, of which a SQL or Redis store has none, the keys in doubt, and a seal."""
 
     views: StatusByUrl
     poll: ClusterPoll
     open_keys: doubts.Doubts | None
+    sealing: seal.SealReport = seal.SealReport()
 
 
 async def _read(client: holdfast.AsyncClient, endpoints: str) -> _Reading:
@@ -140,7 +143,10 @@ async def _read_cluster(client: holdfast.AsyncClient) -> _Reading:
     poll = collect_reports(reports)
     if find_mixed_clusters(poll.views) is not None:
         return _Reading(views, poll, None)
-    return _Reading(views, poll, await doubts.read_cluster_doubts(client, poll))
+    open_keys = await doubts.read_cluster_doubts(client, poll)
+    is_served = has_quorum(poll) and describe_doubt_about_leader(poll) is None
+    sealing = await seal.check_seal(client) if is_served else seal.SealReport()
+    return _Reading(views, poll, open_keys, sealing)
 
 
 async def _read_store(client: holdfast.AsyncClient) -> _Reading:
@@ -148,15 +154,16 @@ async def _read_store(client: holdfast.AsyncClient) -> _Reading:
     for view in views.values():
         if isinstance(view, holdfast.BadRequest):  # the address is invalid
             raise view
-    is_up = any(isinstance(view, holdfast.ClusterInfo) for view in views.values())
-    open_keys = await doubts.read_store_doubts(client) if is_up else None
-    return _Reading(views, ClusterPoll(()), open_keys)
+    if not any(isinstance(view, holdfast.ClusterInfo) for view in views.values()):
+        return _Reading(views, ClusterPoll(()), None)
+    open_keys = await doubts.read_store_doubts(client)
+    return _Reading(views, ClusterPoll(()), open_keys, await seal.check_seal(client))
 
 
 def _exit_for_mixed_clusters(views: StatusByUrl, mixed: Finding, *, as_json: bool) -> NoReturn:
     """Print each node's own state, without choosing one cluster's leader and members, and exit with an error."""
     if as_json:
-        print_json(_status_json(views, None) | {"doubts": None})
+        print_json(_status_json(views, None) | {"doubts": None, "move": None})
     else:
         _print_status(views, None)
         _print_errors(views)
@@ -188,6 +195,12 @@ def _print_missing_leader(
     print_error(
         f"they wait with empty data directories; {advice if silent else EMPTY_NODES_ADVICE}"
     )
+
+
+def _print_seal(sealing: seal.SealReport) -> None:
+    for finding in sealing.findings:
+        print_wrapped(finding.seen, whole=[sealing.move.other] if sealing.move else [])
+        print_advice(finding.advice)
 
 
 def _print_doubts(open_keys: doubts.Doubts | None) -> None:

@@ -330,7 +330,8 @@ def report_error(error: holdfast.HoldfastError) -> int:
     if code != exit_codes.CONFLICT:
         return code
     is_temporary = isinstance(
-        error, holdfast.LimitReached | holdfast.ClusterReplaced | holdfast.RecordsLost
+        error,
+        holdfast.LimitReached | holdfast.ClusterReplaced | holdfast.RecordsLost | holdfast.Sealed,
     )
     return exit_codes.UNREACHABLE if is_temporary else exit_codes.USAGE
 

@@ -13,6 +13,7 @@ import {
   NotAcquired,
   PayloadMismatch,
   Pending,
+  Sealed,
   UnknownOutcome,
   Unreachable,
   Unsuitable,
@@ -281,7 +282,7 @@ function judgeError(call: OnceCall, error: unknown): Verdict {
   if (error instanceof ArgumentUnavailable) return ["no_arguments", error.message];
   if (error !== call.userError) {
     if (
-      [Unreachable, UnknownOutcome, Unsuitable, ClientClosed, ClusterReplaced].some(
+      [Unreachable, UnknownOutcome, Unsuitable, ClientClosed, ClusterReplaced, Sealed].some(
         (each) => error instanceof each,
       )
     )

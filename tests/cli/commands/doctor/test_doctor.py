@@ -513,6 +513,9 @@ class FakeClient:
     async def verification_periods(self) -> list[holdfast.VerificationPeriod]:
         return []
 
+    async def read_move(self) -> None:
+        return None
+
 
 def invoke(monkeypatch: pytest.MonkeyPatch, rounds: list[ClusterPoll], *words: str) -> Any:
     client = FakeClient(rounds)

@@ -6,6 +6,8 @@ import hashlib
 
 import pytest
 
+from holdfast.portable import MoveState
+from holdfast.table.operations import ChangeMove
 from holdfast_coordinator.access import (
     AccessSettings,
     IdentitySettings,
@@ -122,3 +124,16 @@ async def test_unlock_is_not_charged_to_the_rate_limit():
     assert await say(*build_unlock("k", "1")) == 1
     assert "per second" in said(await say(*build_lock("k")))
     port.stop()
+
+
+async def test_sealed_cluster_serves_the_unlocks_of_a_pipeline_and_refuses_its_locks(connect, node):
+    say = connect()
+    assert await say.pipeline(build_lock("a"), build_lock("b")) == [b"taken"] * 2
+    node.apply(ChangeMove(None, MoveState("m1", "left", "there", "olga")))
+
+    unlock, lock, extend = await say.pipeline(
+        build_unlock("a", "1"), build_lock("a"), ["PEXPIRE", "b", 90_000]
+    )
+
+    assert (unlock, extend, await say("EXISTS", "a")) == (1, 1, 0)
+    assert said(lock).startswith("REFUSED this store is sealed")
