@@ -385,9 +385,11 @@ class AsyncClient(ClusterCalls):
                     from holdfast.transactions.keeping import refuse_django_transaction
 
                     await refuse_django_transaction()
-                await self._current_core().acquirer.wait_for_free_place(options.wait_seconds)
+                queued = await self._current_core().acquirer.wait_for_free_place(
+                    options.wait_seconds, locked.template_source
+                )
                 flow = locked.call(Call(function, args, kwargs))
-                return await run_flow(flow, self)
+                return await run_flow(flow, self, queued)
 
             return run
 
@@ -501,9 +503,11 @@ class AsyncClient(ClusterCalls):
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> R:
                 await once.transaction.check_blocking_caller()
-                await self._current_core().acquirer.wait_for_free_place(once.wait_seconds)
-                with once.begin_call(args, kwargs, self) as flow:
-                    result: R = await run_flow(flow, self)
+                queued = await self._current_core().acquirer.wait_for_free_place(
+                    once.wait_seconds, once.template_source, is_once=True
+                )
+                with once.begin_call(args, kwargs, self, queued_seconds=queued) as flow:
+                    result: R = await run_flow(flow, self, queued)
                     return result
 
             setattr(run, ONCE_ATTRIBUTE, once)
@@ -538,9 +542,12 @@ class AsyncClient(ClusterCalls):
 
         once, leading = find_once_function(function, is_async=True)
         await once.transaction.check_blocking_caller()
-        await self._current_core().acquirer.wait_for_free_place(once.wait_seconds)
-        with once.begin_call((*leading, *args), kwargs, self, is_settling=True) as flow:
-            result: R | NotDone = await run_flow(flow, self)
+        queued = await self._current_core().acquirer.wait_for_free_place(
+            once.wait_seconds, once.template_source, is_once=True
+        )
+        given = (*leading, *args)
+        with once.begin_call(given, kwargs, self, is_settling=True, queued_seconds=queued) as flow:
+            result: R | NotDone = await run_flow(flow, self, queued)
             return result
 
     async def reconcile(

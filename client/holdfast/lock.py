@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.errors import LockLost
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
+from holdfast.keys.templated_keys import find_template
 from holdfast.options import Inherited, override_wait
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.call_sites import CallSite, find_call_site
@@ -290,6 +291,8 @@ class Lock[G: Grant](SharableLock):
         "it acquires nothing until it is entered; write `async with client.lock(key):` or "
         "`if await client.acquire_lock(key):`"
     )
+    _queued_seconds = 0.0
+    """For the lock of a decorated call: the measured time for which that call has queued before the lock was created."""
 
     def __init__(self, client: CoreProvider, keys: tuple[str, ...], options: LockOptions) -> None:
         self._client = client
@@ -378,10 +381,12 @@ class Lock[G: Grant](SharableLock):
         entry.task = task
         if (watch := core.holds.prepare_use(self._keys, options)) is not None:
             await watch.check_asynchronous_acquire()
+        queued = self._queued_seconds
         if not core.requester.admission.places.has_room():
-            await core.acquirer.wait_for_free_place(options.wait_seconds)
+            template = find_template(self._keys)
+            queued += await core.acquirer.wait_for_free_place(options.wait_seconds, template)
         entry.hold = await core.acquirer.acquire(
-            self._keys, options, task, entry, entry.cancel_task, None, entry.outer_read
+            self._keys, options, task, entry, entry.cancel_task, None, entry.outer_read, queued
         )
         try:
             self._entries[entry] = None

@@ -171,3 +171,22 @@ def test_payment_has_an_error_span_only_if_it_raises(holdfast_cluster, spans, ou
     with pytest.raises(TimeoutError):
         collect("q", 5)
     assert not spans("hold")[-1].status.is_ok
+
+
+def test_every_span_has_the_template_and_an_outcome(holdfast_cluster, spans):
+    hf = holdfast_cluster.connect_sync()
+    hf.once("payments/{payment}")(lambda payment: None)("secret")
+    assert [each.attributes["holdfast.key_template"] for each in spans()] == [
+        "payments/{payment}"
+    ] * 4
+    assert outcomes(spans()) == ["granted", "granted", "released", "executed"]
+
+
+async def test_spans_of_a_wait_that_ends_have_the_outcome_timeout(holdfast_cluster, spans):
+    async with holdfast_cluster as cluster:
+        assert await cluster.connect().acquire_lock("k")
+        with pytest.raises(holdfast.NotAcquired):
+            await cluster.run(cluster.connect().lock("k", wait=1).acquire())
+        assert outcomes(spans()) == ["granted", "timeout", "timeout"]
+        assert spans()[-1].attributes["error.type"] == "NotAcquired"
+        assert {each.attributes["holdfast.key_template"] for each in spans()} == {"(none)"}

@@ -20,12 +20,14 @@ from django.test import override_settings
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.contrib.django import LockedCommand
+from kit.timings import Durations, durations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from kit.frameworks import Locks
 
+__all__ = ["durations"]
 pytestmark = pytest.mark.slow
 
 KEY = "reports/nightly"
@@ -58,6 +60,11 @@ def test_command_holds_lock_during_handle_and_releases_after(locks: Locks) -> No
     assert call_command(command(handle), stdout=io.StringIO()) == "fence 2"
     with locks.client() as client:
         assert not client.read_lock(KEY).holders
+
+
+def test_hold_of_a_command_is_timed_without_its_key(durations: Durations) -> None:
+    call_command(command(lambda *_, **__: durations.elapse(2)))
+    assert durations.read("hold") == {("(none)", "released"): (1, 2)}
 
 
 def test_command_fails_with_conflict_code_when_lock_is_held(locks: Locks) -> None:

@@ -23,6 +23,7 @@ from holdfast.contrib.django import LockedCommand, get_client
 from holdfast.runtime import exit_codes
 from holdfast.transactions.django_commits import NEWEST_LOCKS_CHECKED
 from holdfast.transactions.kept_locks import _KeptLock
+from kit.timings import durations
 from kit.waiting import block_until
 
 from ..contrib.celery_tasks.test_celery_outcomes import KEY, payments
@@ -39,7 +40,7 @@ from .test_transactions import (
     warnings_in,
 )
 
-__all__ = ["payments", "shop", "timed"]
+__all__ = ["durations", "payments", "shop", "timed"]
 
 plain_and_named = pytest.mark.parametrize("options", [{}, {"transaction": True}])
 LASTING_WRAPPERS = ["_UseWrapper"]
@@ -470,3 +471,12 @@ def test_task_is_not_retried_after_a_commit_without_its_lock(payments, is_commit
     payments.body.side_effect = holdfast.LockLost("lost", is_committed=is_committed)
     payments.define(LockedTask, autoretry_for=(holdfast.HoldfastError,))
     assert payments.deliver() is outcome
+
+
+@plain_and_named
+def test_measured_hold_lasts_until_the_commit(shop, durations, options):
+    with transaction.atomic(using=shop.database.alias):
+        write(shop, **options)
+        durations.elapse(4)
+    block_until(lambda: durations.read("hold"))
+    assert durations.read("hold") == {("(none)", "released"): (1, 4)}

@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from holdfast.options import LockOptions
     from holdfast.sessions.holds import UseWatch
     from holdfast.stores.direct_calls import DirectCalls
+    from holdfast.timings import Timing
     from holdfast.wire import AttemptMark
 
 
@@ -128,7 +129,12 @@ class BlockingDriver:
         call = AcquireCall(keys, options, holder, user)
         session = self._sessions.shared_session_if_usable(started_at)
         hold = None  # always the hold that an exception must give back
+        timing = None
         try:
+            if (recorder := tracing.recorder) is not None:
+                timing = recorder.begin_acquire(keys, may_skip=call.expects_refusals)
+                if timing.is_traced:
+                    session = None  # no direct try, so that a request has one wait span
             if session is not None and self._may_acquire_directly(call):
                 caller_name = self._steps.check_call(call)
                 hold = ClientHold(session, session.lease, self._clock, holder)
@@ -141,16 +147,22 @@ class BlockingDriver:
             missed_grants = 0
             while not (
                 self._take_delivery(hold, user, thread, job)
-                and (watch is None or _begin_watch(watch, hold, user, thread))
+                and (watch is None or _begin_watch(watch, hold, user, thread, timing))
             ):
                 self.give_back(hold, user)
+                if timing is not None:
+                    timing.resume()
                 watch = self._holds.prepare_use(keys, asked)
                 missed_grants += 1
                 check_replacements(missed_grants, self._now(), started_at + options.wait_seconds)
                 hold = self._acquire_on_loop(call, Takeover(started_at))
-        except BaseException:
+            if timing is not None:
+                timing.end_with_grant(hold)
+        except BaseException as error:
             if hold is not None:
                 self.give_back(hold, user)
+            if timing is not None:
+                timing.end_with_error(error)
             raise
         return hold
 
@@ -164,8 +176,6 @@ class BlockingDriver:
                 return False  # a nested reader must not queue
         if (claim := claim_of(call.user)) is not None and claim.may_have_to_wait():
             return False
-        if tracing.recorder is not None:
-            return False  # the loop records the spans
         if not self._requester.admission.is_clear(call.keys):
             return False  # it would overtake a queued call
         return not self._holds.find_lenders(call.keys, call.options, call.holder)
@@ -279,7 +289,7 @@ class BlockingDriver:
         hold.require_held()
         session = hold.session
         first = None
-        if keys is None and hold.on_end is None:
+        if keys is None:
             first = self._try_directly(complete_entry(session.id, hold.token, result, retain_ms))
         if first is not ACKNOWLEDGED:
             self._thread.run_coroutine(session.complete(hold, result, retain_ms, keys, first))
@@ -345,9 +355,15 @@ class BlockingDriver:
 
 
 def _begin_watch(
-    watch: UseWatch, hold: ClientHold, user: object, thread: ThreadHolderIdentity
+    watch: UseWatch,
+    hold: ClientHold,
+    user: object,
+    thread: ThreadHolderIdentity,
+    timing: Timing | None,
 ) -> bool:
     """Start watching the caller's transactions. Return False if the lock was lost meanwhile, as during a slow reload of objects."""
+    if timing is not None:
+        timing.stop()  # the reload is part of the hold
     watch.begin(hold, user, find_calling_task() or thread.thread)
     return hold.find_loss() is None
 
@@ -358,10 +374,8 @@ def _needs_reuse_or_own_session(options: LockOptions) -> bool:
 
 
 def _needs_loop_for_release(hold: ClientHold) -> bool:
-    """Return whether a release must report a failure, check a time limit or the lease, end a span, or wait for lenders."""
-    has_extra_step = (
-        hold.outcome is not None or hold.time_limit is not None or hold.on_end is not None
-    )
+    """Return whether a release must report a failure, check a time limit or the lease, or wait for lenders."""
+    has_extra_step = hold.outcome is not None or hold.time_limit is not None
     return has_extra_step or bool(hold.lenders) or not hold.session.is_healthy()
 
 

@@ -36,6 +36,7 @@ from celery.exceptions import Ignore, ImproperlyConfigured, Reject, Retry, SoftT
 from celery.utils.time import get_exponential_backoff_interval
 
 import holdfast
+from holdfast import tracing
 from holdfast.blocking.flows import LockScope, run_flow
 from holdfast.contrib._celery_attempt import (
     TaskAttempt,
@@ -51,6 +52,7 @@ from holdfast.exits import is_work_failure
 from holdfast.grant import current_grant, hold_of, running_grant
 from holdfast.keys.key_templates import KeyTemplates
 from holdfast.keys.key_twins import is_one_key
+from holdfast.keys.templated_keys import attach_template
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.once.collisions import register_template, share_templates
 from holdfast.options import LockOptions, SkippableOptions
@@ -483,6 +485,8 @@ class LockedTask(_LockingTask):
             *self._models.prepare_arguments(args, kwargs)
         )
         state.keys = self._key_templates.render_with_twins(arguments)
+        if tracing.recorder is not None:
+            state.keys = attach_template(state.keys, self._key_templates.source)
         is_skippable = self.lock_when_held == "ignore" and not self._is_direct_call()
         options = (SkippableOptions if is_skippable else LockOptions)(
             wait=to_seconds(self.lock_wait),

@@ -197,17 +197,12 @@ class _Term:
         log.error("the leader's work failed; giving up leadership", exc_info=error)
 
     def _follow_end_of_lock(self) -> None:
-        hold = hold_of(self.grant)
-        end_span = hold.on_end
-
         def on_end(ended: ClientHold) -> None:
             is_lost = ended.state == "lost"  # the lock's block then cancels the work
             if self._is_cancellable and not self.is_ending and not is_lost:
                 self._begin_ending()
-            if end_span is not None:
-                end_span(ended)
 
-        hold.on_end = on_end
+        hold_of(self.grant).on_end = on_end
 
     def _begin_ending(self) -> None:
         """Have the work cancelled. Thread-safe."""

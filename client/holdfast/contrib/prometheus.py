@@ -1,26 +1,30 @@
-"""Client-side Prometheus metrics: lease time left at renewal, lost locks, rejected stale writes, and `reconcile` activity.
+"""Client-side Prometheus metrics: waits, holds, lease time left at renewal, lost locks, stale writes and `reconcile` activity.
 
     metrics = ClientMetrics()
+    metrics.instrument()
     hf = holdfast.connect(endpoints, **metrics.hooks())
     guard = SqlGuard(table, on_refused=metrics.fence_refused)
 
-The only label is the reason for a lost lock. Keys and owners are never labels, because their cardinality is unbounded.
+The labels are outcomes and key templates. Keys and owners are never labels, because their cardinality is unbounded.
 The coordinator has its own metrics at `/metrics`; docs/reference/metrics.md lists them all.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypedDict
 
 from prometheus_client import REGISTRY, Counter, Histogram
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from holdfast import tracing
 from holdfast.errors import HoldfastError, LossCode
 from holdfast.fencing import REFUSED_TOTAL
 from holdfast.once.heartbeat import read_store_summary
 from holdfast.runtime.logs import log
 from holdfast.stores.capabilities import SQL_STORES
+from holdfast.timings import BUCKETS_SECONDS, DESCRIPTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,6 +38,12 @@ if TYPE_CHECKING:
 
 MARGIN_BUCKETS: Final = (0.1, 0.25, 0.5, 1, 2, 3, 4, 5, 6, 7, 8, 10, 15, 20, 30, 60)
 """Histogram buckets for the lease left at renewal; a 10 s lease normally has over 6 s left."""
+
+DURATION_NAMES: Final = {
+    "acquire": "holdfast_client_acquire_duration_seconds",
+    "hold": "holdfast_client_hold_duration_seconds",
+    "once": "holdfast_client_once_duration_seconds",
+}
 
 
 class Hooks(TypedDict):
@@ -68,6 +78,25 @@ class ClientMetrics:
         self._refused = Counter(
             REFUSED_TOTAL, "Writes that a fence refused as stale.", registry=registry
         )
+        self._durations = {
+            step: Histogram(
+                DURATION_NAMES[step],
+                description,
+                ("outcome", "key_template"),
+                buckets=BUCKETS_SECONDS,
+                registry=registry,
+            )
+            for step, description in DESCRIPTIONS.items()
+        }
+
+    def instrument(self) -> None:
+        """Record the durations of acquires, holds and `once` calls from all clients of this process.
+
+        These are the histograms of `holdfast.tracing.instrument`, but they need no OpenTelemetry, and they work in
+        multiprocess mode. Only the instance that has called this method last gets them. `holdfast.tracing.uninstrument` stops them.
+        """
+        histograms = {step: partial(_observe, each) for step, each in self._durations.items()}
+        tracing.ensure_recorder().export_to("Prometheus", histograms)
 
     def hooks(self) -> Hooks:
         """Return the callbacks that feed these metrics, for `connect(..., **metrics.hooks())`.
@@ -104,6 +133,10 @@ class ClientMetrics:
         """
         del stale  # a key is never a label
         self._refused.inc()
+
+
+def _observe(histogram: Histogram, seconds: float, outcome: str, template: str) -> None:
+    histogram.labels(outcome, template).observe(seconds)
 
 
 class ReconcilerMetrics(Collector):

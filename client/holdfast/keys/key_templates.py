@@ -25,6 +25,7 @@ from holdfast.keys.key_twins import add_twins
 from holdfast.keys.key_validation import TOO_LONG, invalid_key_reason, is_too_long
 from holdfast.keys.key_values import unstable_text_reason
 from holdfast.keys.plain_forms import PLAIN_TYPES, NoPlainText, find_plain_text
+from holdfast.keys.templated_keys import TemplateSource
 from holdfast.runtime.functions import function_name, signature_of
 
 if TYPE_CHECKING:
@@ -68,10 +69,9 @@ class KeyTemplates:
         self._simple_names = parameters.keys() if is_simple else None
         collectors = (each.name for each in parameters.values() if each.kind is each.VAR_KEYWORD)
         self._kwargs_name = next(collectors, None) if reads_kwargs else None
-        self._templates = [
-            self._parse_template(each)
-            for each in ([templates] if isinstance(templates, str) else templates)
-        ]
+        texts = [templates] if isinstance(templates, str) else list(templates)
+        self._templates = [self._parse_template(each) for each in texts]
+        self.source: Final = TemplateSource(self._name, ", ".join(texts))
         if not self._templates:
             raise ValueError("no template was given; pass at least one key template")
 

@@ -205,7 +205,7 @@ class AcquireLoop:
             ends = self._find_wait_ends() if self._wait_seconds > 0 else NO_WAIT
             sending = request.send(ends, self._find_deadline())
             if tracing.recorder is not None and ends.at_store > self._clock.now():
-                sending = tracing.recorder.trace_wait(sending, self._call.keys)
+                sending = tracing.recorder.trace_wait(sending, self._call.keys, _name_answer)
             outcome = await sending
             if not isinstance(outcome, GrantResponse):
                 return outcome
@@ -314,6 +314,15 @@ def check_replacements(replaced: int, now: float, wait_until: float) -> None:
     """Raise `SessionLost` if an acquire has had to replace its session too often and its deadline `wait_until` has passed."""
     if replaced > SESSION_REPLACEMENTS_MAX and now >= wait_until:
         raise SessionLost("the session ended repeatedly during the acquire; retry, or raise ttl")
+
+
+def _name_answer(answer: GrantResponse | Response | Lapse) -> str:
+    """Return the outcome of a wait span."""
+    if isinstance(answer, GrantResponse):
+        return "granted"
+    if answer is Lapse.LAPSED:
+        return "lapsed"
+    return "timeout" if answer.code == wire.Code.WAIT_TIMEOUT else "refused"
 
 
 def _is_behind_own_release(response: Response, options: LockOptions) -> bool:

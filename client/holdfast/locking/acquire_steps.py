@@ -26,9 +26,10 @@ from holdfast.errors import (
 from holdfast.grant import wrap_hold
 from holdfast.keys.key_validation import describe_keys
 from holdfast.keys.request_checks import check_encodable, check_keys_to_acquire
-from holdfast.options import DEFAULTS, AttemptOptions
+from holdfast.options import DEFAULTS, AttemptOptions, BorrowingOptions, SkippableOptions
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.runtime.positions import next_position
+from holdfast.sessions.claims import Claim
 from holdfast.sessions.hold import NO_HOOKS
 from holdfast.sessions.lease import HoldTimeLimit
 from holdfast.sessions.self_waits import can_be_waited_for, raise_if_self_deadlock
@@ -74,6 +75,13 @@ class AcquireCall(msgspec.Struct, frozen=True, eq=False):
     """The time from which the wait counts, if the call has already run an acquire loop."""
     outer_read: ClientHold | None = None
     """If a temporary task runs the `acquire()` of a reader: a shared lock that the calling task had when it called."""
+
+    @property
+    def expects_refusals(self) -> bool:
+        """Whether the caller treats a busy lock as a normal result, as `acquire_lock` and `on_held="skip"` do."""
+        if isinstance(self.options, BorrowingOptions) and self.options.is_skippable:
+            return True
+        return type(self.user) is Claim or type(self.options) is SkippableOptions
 
 
 class AcquireSteps:

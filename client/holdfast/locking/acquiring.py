@@ -46,11 +46,11 @@ from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.locking.claiming import wait_for_lost_locks
 from holdfast.locking.transaction_waits import acquire_beside_transactions
-from holdfast.options import AttemptOptions, BorrowingOptions, SkippableOptions
+from holdfast.options import AttemptOptions, BorrowingOptions
 from holdfast.protocol.bodies import ReadLocksBody
 from holdfast.results.parsing import parse_lock_info
 from holdfast.runtime.logs import log
-from holdfast.sessions.claims import Claim, claim_of
+from holdfast.sessions.claims import claim_of
 from holdfast.sessions.context_holds import is_in_context
 from holdfast.sessions.reentries import Reentries
 from holdfast.sessions.self_waits import can_be_waited_for
@@ -59,10 +59,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
 
     from holdfast.grant import Grant
+    from holdfast.keys.templated_keys import TemplateSource
     from holdfast.locking.acquire_loop import Takeover
     from holdfast.locking.acquire_steps import AcquireSteps
     from holdfast.options import LockOptions
+    from holdfast.sessions.claims import Claim
     from holdfast.sessions.hold import ClientHold
+    from holdfast.timings import Recorder
 
 _TEMPORARY_CODES: Final = (wire.Code.HELD, wire.Code.CLOSED)
 """The refusals of a request without a wait that a wait may outlast."""
@@ -88,19 +91,28 @@ class Acquirer:
         self._requester = steps.requester
         self._holds = steps.holds
 
-    async def wait_for_free_place(self, wait: float) -> None:
+    async def wait_for_free_place(
+        self, wait: float, template: TemplateSource | None, *, is_once: bool = False
+    ) -> float:
         """Queue a call before it prepares its acquire, if that would have to queue anyway. The acquire then takes the place.
 
         `asyncio.gather` starts all its calls in one iteration of the event loop. Preparing 100,000 of them would outlast a lease.
+        Returns the seconds that the call has queued, or 0.0 if nothing is measured.
         """
         places = self._requester.admission.places
         if places.has_room():
-            return
+            return 0.0
         self.steps.check_open()
         if self._holds.is_holding(asyncio.current_task()):
-            return  # it may re-enter its lock, which needs no place
-        await places.enter(rank_new_acquire(), self._requester.clock.now() + wait)
+            return 0.0  # it may re-enter its lock, which needs no place
+        queueing = places.enter(rank_new_acquire(), self._requester.clock.now() + wait)
+        seconds = 0.0
+        if tracing.recorder is None:
+            await queueing
+        else:
+            seconds = await tracing.recorder.time_queue(queueing, template, is_once=is_once)
         places.leave_to_reenter()
+        return seconds
 
     def acquire(
         self,
@@ -111,27 +123,27 @@ class Acquirer:
         stop_body: Callable[[], object] | None = None,
         takeover: Takeover | None = None,
         outer_read: ClientHold | None = None,
+        queued_seconds: float = 0.0,
     ) -> Coroutine[Any, Any, ClientHold]:
         """Acquire `keys`, and return the lock, which `user` has entered. `AcquireCall` describes the arguments.
 
-        A blocking caller passes a `takeover`, and must enter the lock itself.
+        A blocking caller passes a `takeover`, and must enter the lock and time the call itself.
         """
         call = AcquireCall(keys, options, holder, user, stop_body, None, outer_read)
         if self._holds.has_served_transactions or type(options) is BorrowingOptions:
             is_begun = takeover is not None and takeover.request is not None
             acquire = partial(self._start_acquire, takeover=takeover)
-            return acquire_beside_transactions(self._holds, call, acquire, may_limit=not is_begun)
-        return self._start_acquire(call, takeover)
+            work = acquire_beside_transactions(self._holds, call, acquire, may_limit=not is_begun)
+        else:
+            work = self._start_acquire(call, takeover)
+        if tracing.recorder is None or takeover is not None:
+            return work
+        return _time_acquire(tracing.recorder, work, call, queued_seconds)
 
     def _start_acquire(
         self, call: AcquireCall, takeover: Takeover | None
     ) -> Coroutine[Any, Any, ClientHold]:
         options, claim = call.options, claim_of(call.user)
-        if tracing.recorder is not None:
-            work = partial(self._reuse_or_request, call, takeover)
-            if claim is not None:
-                work = partial(self._acquire_with_claim, call, takeover, claim)
-            return tracing.recorder.trace_acquire(work, call.keys, _expects_refusals(call))
         if claim is not None:
             return self._acquire_with_claim(call, takeover, claim)
         if options.reentrant or call.outer_read or self._holds.by_key:  # that has every lender
@@ -314,6 +326,29 @@ class Acquirer:
         return grant
 
 
+async def _time_acquire(
+    recorder: Recorder,
+    work: Coroutine[Any, Any, ClientHold],
+    call: AcquireCall,
+    queued_seconds: float,
+) -> ClientHold:
+    """Run the acquire `work` for `call`, and record its duration and outcome."""
+    timing = hold = None
+    try:
+        timing = recorder.begin_acquire(call.keys, queued_seconds, may_skip=call.expects_refusals)
+        hold = await work
+        timing.end_with_grant(hold)
+    except BaseException as error:
+        work.close()  # it may not have begun
+        if hold is not None:  # the error is from a signal handler
+            hold.give_back(call.user)
+            hold.session.clean_up(hold)
+        if timing is not None:
+            timing.end_with_error(error)
+        raise
+    return hold
+
+
 def _take_claim(hold: ClientHold, call: AcquireCall, claim: Claim) -> bool:
     """Claim the keys of a lock that the caller has entered. Give the lock back as unused if that fails or is interrupted."""
     is_taken = False
@@ -351,13 +386,6 @@ def _explain_deadlock(hold: ClientHold, key: str) -> str:
 def _is_only_behind_waiters(refusal: NotAcquired) -> bool:
     """Return whether a reader was refused for waiters. If a writer holds a key instead, the caller's lock on it has ended."""
     return refusal.queue_length > 0 and all(each.mode == "shared" for each in refusal.holders)
-
-
-def _expects_refusals(call: AcquireCall) -> bool:
-    """Return whether the caller treats a busy lock as a normal result, as `acquire_lock` and `on_held="skip"` do."""
-    if isinstance(call.options, BorrowingOptions) and call.options.is_skippable:
-        return True
-    return type(call.user) is Claim or type(call.options) is SkippableOptions
 
 
 def _show_borrowed_keys(

@@ -6,8 +6,10 @@ import contextlib
 import functools
 from typing import TYPE_CHECKING, Any, Literal
 
+from holdfast import tracing
 from holdfast.errors import InDoubt, NotAcquired
 from holdfast.grant import running_grant
+from holdfast.keys.templated_keys import attach_template
 from holdfast.locking.flows import Acquire
 from holdfast.options import SkippableOptions, lock_options, option_values
 from holdfast.runtime.blocks import guarded_contextmanager
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Generator, Sequence
 
     from holdfast.keys.key_templates import KeyTemplates
+    from holdfast.keys.templated_keys import TemplateSource
     from holdfast.locking.flows import Call, Flow
     from holdfast.options import CallbackWrapper, LockKeywords, LockOptions
 
@@ -63,13 +66,17 @@ class LockedFunction:
     def __init__(self, keys_for: KeyTemplates, options: LockOptions) -> None:
         self._keys_for = keys_for
         self._options = options
+        self.template_source: TemplateSource = keys_for.source
 
     def bind(
         self, args: tuple[object, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[str, ...], LockOptions]:
         """Return the keys and the options of one call's lock."""
         templates = self._keys_for
-        return templates.render_with_twins(templates.bind_arguments(args, kwargs)), self._options
+        keys = templates.render_with_twins(templates.bind_arguments(args, kwargs))
+        if tracing.recorder is not None:
+            keys = attach_template(keys, self.template_source)
+        return keys, self._options
 
     def call(self, body: Call) -> Flow:
         """Yield the steps that run the function under its lock. Return the function's result, or None if the call is skipped."""

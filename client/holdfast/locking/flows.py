@@ -119,8 +119,11 @@ def refuse_unstarted_work(function: Callable[..., object], result: object, remed
             )
 
 
-async def run_flow(flow: Flow, client: CoreProvider) -> Any:
-    """Perform each I/O step that the generator `flow` yields, using `client`, and return the generator's result."""
+async def run_flow(flow: Flow, client: CoreProvider, queued_seconds: float = 0.0) -> Any:
+    """Perform each I/O step that the generator `flow` yields, using `client`, and return the generator's result.
+
+    `queued_seconds`, for which the call has already queued in the client, count towards the measured wait of its first acquire.
+    """
     step = resume(flow, None)
     while isinstance(step, Acquire | Release):
         if isinstance(step, Release):
@@ -128,6 +131,8 @@ async def run_flow(flow: Flow, client: CoreProvider) -> Any:
             step = resume(flow, await core.sessions.release_kept_hold(step.hold, step.user))
             continue
         lock: Lock[Grant] = Lock(client, step.keys, step.options)
+        if queued_seconds:
+            lock._queued_seconds, queued_seconds = queued_seconds, 0.0  # noqa: SLF001 - it serves only this acquire
         grant = None
         try:
             async with lock as grant:

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch, Unsuitable
+from holdfast.keys.templated_keys import select_first_key
 from holdfast.locking import snapshots
 from holdfast.locking.flows import (
     AWAIT_REMEDY,
@@ -384,7 +385,7 @@ def enter_kept_attempt(call: CallState) -> Flow:
     """Let `call` reuse the lock of an earlier call in the same open transaction. Return the earlier call's `KeptAttempt`."""
     kept = cast("KeptAttempt", _find_kept(call, _list_owners(call), call.keys[0]))
     options = replace(call.options, kept_hold=kept.hold)
-    call.hold = yield Acquire(call.keys[:1], options)
+    call.hold = yield Acquire(select_first_key(call.keys), options)
     if call.hold is not kept.hold:  # the kept hold is lost
         call.hold.outcome = "unused"
     return kept

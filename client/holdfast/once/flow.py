@@ -22,6 +22,7 @@ from holdfast.errors import (
     ResultNotReadable,
     ResultNotStorable,
 )
+from holdfast.keys.templated_keys import select_first_key
 from holdfast.locking.flows import Acquire, Call, Complete, Mark
 from holdfast.once import answers, commits
 from holdfast.once.answers import NOT_DONE, NOT_STORED_RESULT, NotDone
@@ -139,7 +140,8 @@ class OnceCall:
 
     def copy_for_own_key(self, options: AttemptOptions) -> OnceCall:
         """Return a copy of this call that locks only its `once` key, without the `lock=` keys, and waits for no transaction."""
-        return OnceCall(self.function, self.keys[:1], options, self._body, self.arguments)
+        keys = select_first_key(self.keys)
+        return OnceCall(self.function, keys, options, self._body, self.arguments)
 
     def attempt(self, report: Callable[[ResultSource], object]) -> Flow:
         """Return the key's stored result. If there is none, get a result from `recover` or the decorated function, and store it."""

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from holdfast.sessions.pool_jobs import ContextMark
     from holdfast.sessions.reentries import Reentries
     from holdfast.table.operations import ReleaseOutcome
+    from holdfast.timings import HoldTiming
     from holdfast.wire import AttemptMark
 
 type Loss = tuple[LossCode, str]
@@ -269,6 +270,7 @@ class ClientHold(Handover):
         "response",
         "session",
         "time_limit",
+        "timing",
         "token",
         "users",
         "watches",
@@ -336,7 +338,9 @@ class ClientHold(Handover):
         """The error name for an attempt's release instead of `error_type`, if the exception is wrapped or none is raised."""
         self.checkpoint_number: int = 0
         self.on_end: Callable[[ClientHold], None] | None = None
-        """The function that ends the span of a traced hold."""
+        """The function to call when the lock is lost, or its release begins. Only the asynchronous client sets one."""
+        self.timing: HoldTiming | None = None
+        """The measurement of the hold, if the client is instrumented."""
         self.has_worked: bool = False
         self.has_tried_completion: bool = False
         """Whether the application has called `complete`, which may have ended the hold even if it raised."""

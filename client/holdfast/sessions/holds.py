@@ -221,6 +221,8 @@ class HoldRegistry:
             lender.session.leave_in_background(lender, hold)
         if hold.on_end is not None:
             hold.on_end(hold)
+        if hold.timing is not None:
+            hold.timing.note_end(hold)
         return True
 
     def find_reenterable(

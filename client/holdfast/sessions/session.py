@@ -309,6 +309,8 @@ class Session:
         """Stop tracking `hold` after its release is acknowledged. Thread-safe. If `is_open` is false, call `mark_ended` next."""
         self._holds.pop(hold, None)
         hold.drop_references()
+        if hold.timing is not None:
+            hold.timing.report(hold)
 
     # -- releasing and cancelling in the background
 
@@ -366,6 +368,8 @@ class Session:
         was_granted = hold.token != 0
         if was_granted:
             self._registry.unregister(hold)
+        if hold.timing is not None:
+            hold.timing.report(hold)
         request = cleanup.build_cleanup_request(hold)
         if request is not None and hold.state == "lost":
             self._release_lost_unused_hold(hold, request)
@@ -672,6 +676,8 @@ class Session:
                 lost.append(hold)
             elif (request := cleanup.build_cleanup_request(hold)) is not None:
                 requests.append(request)
+            if hold.timing is not None:  # its release may never be answered
+                hold.timing.report(hold)
         self._holds.clear()
         if code is not LossCode.CLOSED:
             Context().run(log_lost_locks, lost, reason)  # any caller may notice the end

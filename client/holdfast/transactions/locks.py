@@ -6,7 +6,9 @@ import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
+from holdfast import tracing
 from holdfast.errors import NotAcquired
+from holdfast.keys.templated_keys import attach_template
 from holdfast.lock import Lock, LockEntry
 from holdfast.locking.decorator import LockedFunction, warn_if_in_doubt
 from holdfast.locking.flows import Acquire, run_flow
@@ -100,7 +102,10 @@ class TransactionFunction(LockedFunction):
             options = replace(options, transaction=arguments[options.transaction])
         elif options.transaction is True:
             _refuse_unnamed_session(arguments)
-        return self._keys_for.render_with_twins(arguments), options
+        keys = self._keys_for.render_with_twins(arguments)
+        if tracing.recorder is not None:
+            keys = attach_template(keys, self.template_source)
+        return keys, options
 
     def call(self, body: Call) -> Flow:
         """Yield the steps that run the function under its lock. Return the function's result, or None if the call is skipped."""

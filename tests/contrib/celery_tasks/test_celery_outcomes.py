@@ -15,12 +15,14 @@ from celery.exceptions import Ignore, ImproperlyConfigured, Retry, SoftTimeLimit
 
 import holdfast
 from holdfast.contrib.celery import ATTEMPTS_HEADER, LockedTask, OnceTask, client_of
+from kit.timings import Durations, durations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from kit.frameworks import Locks
 
+__all__ = ["durations"]
 KEY = "payments/1"
 both_classes = pytest.mark.parametrize("kind", [LockedTask, OnceTask])
 both_orders = pytest.mark.parametrize("order", [1, -1], ids=["holdfast first", "holdfast last"])
@@ -415,3 +417,14 @@ def test_once_task_fails_without_running_because_the_redis_store_does_not_suppor
     payments.define(OnceTask)
     assert payments.deliver() is holdfast.Unsuitable
     payments.body.assert_not_called()
+
+
+@both_classes
+def test_wait_and_hold_of_a_task_are_labelled_by_its_template(
+    payments: Payments, durations: Durations, kind: type
+) -> None:
+    payments.define(kind)
+    payments.body.side_effect = lambda _: durations.elapse(2)
+    payments.deliver()
+    assert durations.read("acquire") == {("payments/{payment}", "granted"): (1, 0)}
+    assert durations.read("hold") == {("payments/{payment}", "released"): (1, 2)}

@@ -8,6 +8,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import holdfast
+from holdfast import tracing
 from holdfast.contrib.prometheus import ClientMetrics
 from holdfast.errors import LossCode
 from kit.scripted_node import metrics_of_a_node
@@ -27,8 +28,9 @@ LABELS = {
     "limit",
     "kind",
     "code",
+    "key_template",
 }
-"""All of them have few values, which are known before anybody asks for a lock."""
+"""All of them have few values. Those of `key_template` have a limit, and the others are known before anybody asks for a lock."""
 OF_EVERY_PROCESS = "process_"
 
 
@@ -43,6 +45,14 @@ def of_a_client() -> CollectorRegistry:
     hooks["on_renewed"](6.5)
     hooks["on_lost"](LostGrant())  # type: ignore[arg-type]
     metrics.fence_refused(None)  # type: ignore[arg-type]
+    metrics.instrument()
+    try:
+        with holdfast.connect_sync("memory://metrics-page") as hf:
+            hf.once("work")(lambda: None)()
+            with hf.lock("key"):
+                pass
+    finally:
+        tracing.uninstrument()
     return registry
 
 
