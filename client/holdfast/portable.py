@@ -102,7 +102,7 @@ class MoveState(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=Tru
     """The random id of the move, which is the same in both stores."""
     stage: MoveStage
     """The source is `leaving`, then `left`. The target is `reserved`, `receiving`, then `arrived`. Either may be `called_off`."""
-    other: Annotated[str, document(minLength=1, maxLength=MOVE_ADDRESS_BYTES_MAX)]
+    other: Annotated[wire.Printable, document(maxLength=MOVE_ADDRESS_BYTES_MAX)]
     """The address of the other store. Every refused caller sees it, so it must not contain a secret."""
     operator: wire.Operator
 

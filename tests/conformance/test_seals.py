@@ -72,7 +72,13 @@ async def test_invalid_move_is_refused_and_names_its_field(clients):
     before = await hf.read_move()
     too_long = "é" * (MOVE_ADDRESS_BYTES_MAX // 2 + 1)
     faults = [("id", ""), ("id", "A"), ("id", "a\n"), ("id", "a" * 65), ("stage", "gone")]
-    faults += [("other", ""), ("other", too_long), ("other", "a\0"), ("operator", "")]
+    faults += [
+        ("other", ""),
+        ("other", too_long),
+        ("other", "a\0"),
+        ("operator", ""),
+        ("operator", " "),
+    ]
 
     for field, value in faults:
         with pytest.raises(holdfast.BadRequest) as refused:

@@ -59,6 +59,9 @@ def parse_move_request(body: bodies.ChangeMoveBody) -> ChangeMove:
     operation = ChangeMove(body.expected, body.new)
     if (refusal := check_move_change(operation)) is not None:
         raise Problem(wire.Code.BAD_REQUEST, refusal.detail, field=refusal.field)
+    for name, state in (("expected", body.expected), ("new", body.new)):
+        if state is not None and not state.operator.strip():
+            raise bad_request(f"{name}.operator", "is empty")
     return operation
 
 

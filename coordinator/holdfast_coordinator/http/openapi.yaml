@@ -2115,7 +2115,7 @@ components:
       properties:
         id: {type: string, pattern: '^[a-z0-9]{1,64}$', description: 'The random id of the move, which is the same in both stores.'}
         stage: {type: string, enum: [arrived, called_off, leaving, left, receiving, reserved], description: 'The source is `leaving`, then `left`. The target is `reserved`, `receiving`, then `arrived`. Either may be `called_off`.'}
-        other: {type: string, minLength: 1, maxLength: 500, description: 'The address of the other store. Every refused caller sees it, so it must not contain a secret.'}
+        other: {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 500, description: 'The address of the other store. Every refused caller sees it, so it must not contain a secret.'}
         operator: {$ref: '#/components/schemas/Operator'}
     Renewed:
       description: The response to a lease renewal.

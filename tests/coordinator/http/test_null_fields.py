@@ -29,6 +29,8 @@ REQUIRED = {
     "action": "start",
     "records": [],
     "floor": 0,
+    "stage": "left",
+    "new": {"id": "m1", "stage": "left", "other": "there", "operator": "olga"},
 }
 
 

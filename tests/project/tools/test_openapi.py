@@ -62,7 +62,8 @@ def test_schemas_have_only_forms_that_generators_translate_correctly(document):
 def test_responses_are_json_and_allow_the_fields_and_values_of_a_newer_node(document):
     responses = [call["responses"] for path in document["paths"].values() for call in path.values()]
     sent_back_whole = {
-        f"#/components/schemas/{each}" for each in ("PortableRecord", "ChangeLimitsRequest")
+        f"#/components/schemas/{each}"
+        for each in ("PortableRecord", "MoveState", "ChangeLimitsRequest")
     }
     schemas = list(walk(document, responses, sent_back_whole))
     assert document["components"]["schemas"]["Grant"] in schemas
