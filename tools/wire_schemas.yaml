@@ -171,12 +171,14 @@ rules:
 
 # The interfaces of wire.ts, each without the fields that the TypeScript client does not use.
 typescript:
-  Problem: {schema: Problem, omit: [type, title, limit, holder_count, queue_length, cycle, first_revision]}
+  Problem: {schema: Problem, omit: [type, title, limit, holder_count, cycle, first_revision]}
   Holder: {schema: Holder}
+  Waiter: {schema: Waiter, omit: [session_ref, owner, context, keys, limit, waited_ms, remaining_wait_ms]}
+  LockState: {schema: Lock, omit: [key, queue_length, closed, checkpoint, previous, consistency, age_ms, holder_count, generation]}
   ClosedKey: {schema: Closure, omit: [ended, remaining_ms, owner, context]}
   Doubt: {schema: Doubt, omit: [error]}
   OnceAttempt: {schema: Attempt}
-  Grant: {schema: Grant, omit: [fence, mode, session, remaining_ms, previous_horizon, checkpoint, limit]}
+  Grant: {schema: Grant, omit: [mode, session, remaining_ms, previous_horizon, checkpoint, limit]}
   Previous: {schema: Previous, omit: [ended, floor, resolved]}
   Renewed: {schema: Renewed}
   ClosedPage: {schema: ClosedPage, omit: [consistency, age_ms]}

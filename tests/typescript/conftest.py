@@ -21,7 +21,7 @@ NPM_SETTINGS = {
     "npm_config_fund": "false",
 }
 PAGES = {
-    "guide/typescript.md": ("payments.ts", "worker.ts", "locks.ts"),
+    "guide/typescript.md": ("payments.ts", "worker.ts", "locks.ts", "shared.ts"),
     "reference/typescript.md": ("once.ts",),
 }
 """The file under which each example of a page is saved."""

@@ -22,6 +22,7 @@ TOKEN = "holdfast_the-worker-of-a-test"  # noqa: S105 - of a test
 STREAMED = (
     *("route", "confirming", "admission", "fairness", "ownership", "generated"),  # scripted nodes
     *("leases", "callers", "cluster", "payment", "foreign"),  # a cluster
+    *("readers", "shared"),  # one of each
 )
 SECURED = f"""
 http_tls: {{certificate: node.pem, key: node.pem, ca: ca.pem}}
@@ -87,6 +88,8 @@ def test_bundle_takes_a_lock_and_has_one_set_of_classes(
 def test_guide_and_readme_lock_examples_run_and_exit(project, run_program, endpoint):
     output = run_program(project, "node", "locks.js", HOLDFAST_ENDPOINTS=endpoint)
     assert re.fullmatch(r"report with fence \d+\nwrite with fence \d+\n", output)
+    output = run_program(project, "node", "shared.js", HOLDFAST_ENDPOINTS=endpoint)
+    assert re.fullmatch(r"read with fence \d+\n(export \d\n){5}", output)
     (example,) = re.findall(r"```js\n(.*?)```", (SOURCE / "README.md").read_text(), re.DOTALL)
     example = re.sub(r'"http://.*?"', f'"{endpoint}"', example)
     output = run_program(project, "node", "--input-type=module", "-e", example)

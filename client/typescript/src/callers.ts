@@ -16,6 +16,8 @@
 // is one run of an `async` function. When that function resumes, the last promise that it creates is that of its next `await`,
 // which thus continues the job. Each earlier promise belongs to something that the function has started, and begins a new job.
 //
+// The caller of a `tryShared` is followed in the same way, so that its nested locks do not wait for it (readers.ts).
+//
 // `AsyncLocalStorage` cannot express a caller: a value that the acquire enters also reaches the code that has started the
 // caller, and from there the next request.
 
@@ -26,26 +28,32 @@ import { warn } from "./errors.js";
 const CALLS_MAX = 64;
 const NO_CALLS: readonly AwaitedCall[] = [];
 
-/** One call of `acquireLock`. */
-export interface Call {
-  /** Identifies the client. */
+/** A call whose caller is followed. */
+export interface Followed {
+  /** Identifies the client, and the kind of call. */
   readonly owner: object;
-  readonly key: string;
-  readonly id: number;
-  /** The ids of the calls for the same key from which the code that has made this one continues. */
-  readonly earlierIds: readonly number[];
+  /** Whether the call has ended in such a way that its caller may forget it. */
+  readonly isOver?: boolean;
   /** The job that has last awaited it. */
   job: number | undefined;
 }
 
-interface AwaitedCall {
-  readonly call: Call;
+/** One call of `acquireLock`. */
+export interface Call extends Followed {
+  readonly key: string;
+  readonly id: number;
+  /** The ids of the calls for the same key from which the code that has made this one continues. */
+  readonly earlierIds: readonly number[];
+}
+
+interface AwaitedCall<Kind = Followed> {
+  readonly call: Kind;
   /** Identifies the job that has awaited the call. */
   readonly job: number;
 }
 
-/** For the promise of an `acquireLock`, and each promise that is chained to it: that call. */
-const callOfPromise = new WeakMap<Promise<unknown>, Call>();
+/** For the promise of a followed call, and each promise that is chained to it: that call. */
+const callOfPromise = new WeakMap<Promise<unknown>, Followed>();
 /** For the promise that an `await` or a `then` creates: the calls of the code that has created it. */
 const callsOfContinuation = new WeakMap<Promise<unknown>, readonly AwaitedCall[]>();
 /** For a promise that continues a job with calls: that job. */
@@ -65,12 +73,22 @@ export function followCall<T>(
   key: string,
   run: (call: Call) => Promise<T>,
 ): Promise<T> {
-  followPromises();
   const earlierIds = listCalls(owner, key).map(({ call }) => call.id);
   const call: Call = { owner, key, id: ++callCount, earlierIds, job: undefined };
-  const promise = run(call);
+  return follow(call, () => run(call));
+}
+
+/** Start `call` with `run`, and return its promise. The code that continues from that is its caller. */
+export function follow<T>(call: Followed, run: () => Promise<T>): Promise<T> {
+  followPromises();
+  const promise = run();
   callOfPromise.set(promise, call);
   return promise;
+}
+
+/** Return the calls of `owner` from which the running code continues, oldest first. */
+export function listFollowed(owner: object): Followed[] {
+  return currentCalls.map(({ call }) => call).filter((call) => call.owner === owner);
 }
 
 /** Return whether the running code may read and release the lock that the call `granted` has got. */
@@ -89,11 +107,12 @@ export function mayActFor(granted: Call): boolean {
 }
 
 /** Return the calls for a key from which the running code continues, oldest first. */
-function listCalls(owner: object, key: string): AwaitedCall[] {
-  return currentCalls.filter(({ call }) => call.owner === owner && call.key === key);
+function listCalls(owner: object, key: string): AwaitedCall<Call>[] {
+  const calls = currentCalls.filter(({ call }) => call.owner === owner) as AwaitedCall<Call>[];
+  return calls.filter(({ call }) => call.key === key);
 }
 
-/** Begin to follow promises. That slows each promise of the process a little, so it waits for the first `acquireLock`. */
+/** Begin to follow promises. That slows each promise of the process a little, so it waits for the first followed call. */
 function followPromises(): void {
   if (isFollowing) return;
   isFollowing = true;
@@ -101,7 +120,7 @@ function followPromises(): void {
     promiseHooks.createHook({ init: passCallsOn, before: resumeCaller, after: suspendCaller });
   } catch (error) {
     warn(
-      `releaseLock cannot tell callers apart in this runtime (${error}); use tryLock or withLock`,
+      `releaseLock cannot tell callers apart in this runtime (${error}), and neither can tryShared; use tryLock, withLock or withShared`,
     );
   }
 }
@@ -122,9 +141,10 @@ function resumeCaller(promise: Promise<unknown>): void {
   if (!calls) return;
   currentJob = jobOfContinuation.get(promise) ?? ++jobCount;
   const call = callOfPromise.get(promise);
-  if (!call) return;
+  if (!call || call.isOver) return;
   call.job = currentJob;
-  currentCalls = [...calls.slice(1 - CALLS_MAX), { call, job: currentJob }];
+  const remembered = calls.filter((each) => !each.call.isOver).slice(1 - CALLS_MAX);
+  currentCalls = [...remembered, { call, job: currentJob }];
 }
 
 /** Pass the job of the code that has just run on to its last promise. */

@@ -14,13 +14,19 @@ import {
   keepLastValue,
   type TlsOptions,
 } from "./connection/credentials.js";
-import type { Hold } from "./connection/hold.js";
 import { type KnownCluster, recallCluster } from "./connection/known.js";
 import { createLastingController } from "./connection/signals.js";
 import { Transport } from "./connection/transport.js";
 import { checkPlaceOfEndpoints, parseEndpoints } from "./endpoints.js";
 import { ClientClosed, NotAcquired } from "./errors.js";
-import { type Attempt, type Grant, Lock } from "./grant.js";
+import {
+  type Attempt,
+  type Grant,
+  Lock,
+  type Permit,
+  type PermitLock,
+  type SharedFence,
+} from "./grant.js";
 import { checkKey } from "./keys.js";
 import {
   type Arguments,
@@ -40,6 +46,7 @@ import {
   type PaymentFunction,
   type PaymentOptions,
 } from "./payments/payment.js";
+import { Readers } from "./readers.js";
 import {
   checkSettings,
   type KeepReconcilingOptions,
@@ -50,8 +57,9 @@ import {
 import { Scheduler } from "./reconcile/scheduler.js";
 import type { TemplateOf } from "./template.js";
 import { refuseGeneratorFunctions } from "./unfinished.js";
+import type { Use } from "./uses.js";
 import { copyPlainData, describeType, isPlainObject } from "./values.js";
-import { DAY_MS } from "./wire.js";
+import { DAY_MS, type Grant as GrantResponse, PERMITS_MAX } from "./wire.js";
 
 export interface ClientOptions {
   /** The lease of the client's session: how long a crashed worker's locks stay held. The default is 10,000. */
@@ -91,6 +99,7 @@ export function connect(endpoints?: string | readonly string[], options?: Client
 export class Client {
   readonly #transport: Transport;
   readonly #acquirer: Acquirer;
+  readonly #readers: Readers;
   readonly #core: Core;
   readonly #closed = createLastingController();
   readonly #running = new Set<Promise<unknown>>();
@@ -121,12 +130,13 @@ export class Client {
       recallCluster: () => (known ??= recallCluster(urls, readToken())),
     };
     this.#acquirer = new Acquirer(this.#transport, settings, this.#closed.signal);
-    this.#core = { transport: this.#transport, acquire: (call) => this.#acquirer.acquire(call) };
+    this.#readers = new Readers(this.#acquirer, this.#transport, this.#closed.signal);
+    this.#core = { transport: this.#transport, acquire: (call) => this.#readers.write(call) };
     this.#keyed = new KeyedLocks({
       ttlMs,
       closed: this.#closed.signal,
-      acquire: (call) => this.#tryAcquire(call),
-      createLock: (hold, onRelease) => this.#createLock(hold, onRelease),
+      acquire: (call) => this.#readers.write(call).catch(acceptNotAcquired),
+      createLock: (hold, onRelease) => this.#createLock(hold, { onRelease }),
     });
   }
 
@@ -143,24 +153,9 @@ export class Client {
     options: LockOptions = {},
   ): Promise<Awaited<T>> {
     return this.#track(async (): Promise<Awaited<T>> => {
-      if (typeof work !== "function")
-        throw new TypeError("withLock takes keys, a function and then options");
-      refuseGeneratorFunctions("withLock", { "the work": work });
-      const lock = this.#createLock(await this.#acquirer.acquire(checkLockCall(keys, options)));
-      let result: Awaited<T>;
-      try {
-        result = await this.#transport.admission.runAsHolder(() => work(lock));
-        if (types.isGeneratorObject(result)) {
-          throw new TypeError(
-            "the work of withLock has returned a generator, whose body would run without the lock; return `await Array.fromAsync(generator)`, or use tryLock inside the generator",
-          );
-        }
-      } catch (error) {
-        await lock.release({ failed: true });
-        throw error;
-      }
-      await lock[Symbol.asyncDispose]();
-      return result;
+      checkWork("withLock", "keys", work);
+      const lock = this.#createLock(await this.#readers.write(checkLockCall(keys, options)));
+      return await this.#runUnder("withLock", lock, work);
     });
   }
 
@@ -171,9 +166,79 @@ export class Client {
    */
   tryLock(keys: string | readonly string[], options: LockOptions = {}): Promise<Lock | null> {
     return this.#track(async () => {
-      const hold = await this.#tryAcquire(checkLockCall(keys, options));
+      const hold = await this.#readers.write(checkLockCall(keys, options)).catch(acceptNotAcquired);
       return hold && this.#createLock(hold);
     });
+  }
+
+  /**
+   * Run `work` as a reader of one or several keys, and return its result. Readers exclude only the exclusive locks of a key.
+   *
+   * A reader queues behind a waiting writer, unless its caller already reads the keys. While `work` runs, an exclusive lock
+   * that it starts for one of the keys is refused. The errors are those of `withLock`.
+   *
+   * @throws Deadlock The caller reads some of the keys, a writer waits for those, and this call cannot enter the caller's lock.
+   */
+  withShared<T, Keys extends string | readonly string[] = string>(
+    keys: Keys,
+    work: (grant: Grant<SharedFence<Keys>>) => T,
+    options: LockOptions = {},
+  ): Promise<Awaited<T>> {
+    return this.#track(async (): Promise<Awaited<T>> => {
+      checkWork("withShared", "keys", work);
+      const use = await this.#readers.read(checkSharedCall(keys, options));
+      const lock = this.#createLock<SharedFence<Keys>>(use, { fences: use.response.fence });
+      return await this.#readers.runBlock(use, () => this.#runUnder("withShared", lock, work));
+    });
+  }
+
+  /**
+   * Return a reader's lock of one or several keys, or null if a writer holds or awaits one of them for all of `waitMs`.
+   *
+   * Write `await using lock = await hf.tryShared(key)`, or call `lock.release()` in a `finally`.
+   */
+  tryShared<Keys extends string | readonly string[]>(
+    keys: Keys,
+    options: LockOptions = {},
+  ): Promise<Lock<SharedFence<Keys>> | null> {
+    return this.#readers.followCall((onGrant) =>
+      this.#track(async () => {
+        const call = checkSharedCall(keys, options);
+        const use = await this.#readers.read(call).catch(acceptNotAcquired);
+        if (!use) return null;
+        onGrant(use);
+        return this.#createLock<SharedFence<Keys>>(use, { fences: use.response.fence });
+      }),
+    );
+  }
+
+  /**
+   * Run `work` with one of the `limit` permits of a semaphore, and return its result. The errors are those of `withLock`.
+   *
+   * @throws Refused With the code `conflict`: the key is in use with another limit, or as another kind of lock.
+   */
+  withSemaphore<T>(
+    key: string,
+    limit: number,
+    work: (permit: Permit) => T,
+    options: LockOptions = {},
+  ): Promise<Awaited<T>> {
+    return this.#track(async (): Promise<Awaited<T>> => {
+      checkWork("withSemaphore", "a key, a limit", work);
+      const permit = await this.#acquirePermit(key, limit, options);
+      return await this.#runUnder("withSemaphore", permit, work);
+    });
+  }
+
+  /**
+   * Return one of the `limit` permits of a semaphore, or null if none is free within `waitMs`.
+   *
+   * Write `await using permit = await hf.trySemaphore(key, limit)`, or call `permit.release()` in a `finally`.
+   *
+   * @throws Refused With the code `conflict`: the key is in use with another limit, or as another kind of lock.
+   */
+  trySemaphore(key: string, limit: number, options: LockOptions = {}): Promise<PermitLock | null> {
+    return this.#track(() => this.#acquirePermit(key, limit, options).catch(acceptNotAcquired));
   }
 
   /**
@@ -205,7 +270,10 @@ export class Client {
    * @returns False if the caller does not hold the lock, which also warns, if the lock was lost, or if the release is
    *   still being retried in the background.
    */
-  async releaseLock(lock: string | Grant, options: { failed?: boolean } = {}): Promise<boolean> {
+  async releaseLock(
+    lock: string | Grant<number | null> | Permit,
+    options: { failed?: boolean } = {},
+  ): Promise<boolean> {
     checkNames("releaseLock", options, "failed");
     if (lock instanceof Lock) return lock.release(options);
     // What `grantOf` gives a refused caller is undefined, and may reach this call in a `finally`.
@@ -408,26 +476,75 @@ export class Client {
     return definition;
   }
 
-  async #tryAcquire(call: AcquireCall): Promise<Hold | null> {
+  /** Run the `work` of the public call `name` under `lock`, and release that. */
+  async #runUnder<T, Held extends PermitLock | Lock<number | null>>(
+    name: string,
+    lock: Held,
+    work: (grant: Held) => T,
+  ): Promise<Awaited<T>> {
+    let result: Awaited<T>;
     try {
-      return await this.#acquirer.acquire(call);
+      result = await this.#transport.admission.runAsHolder(() => work(lock));
+      if (types.isGeneratorObject(result)) {
+        throw new TypeError(
+          `the work of ${name} has returned a generator, whose body would run without the lock; return \`await Array.fromAsync(generator)\`, or use ${name.replace("with", "try")} inside the generator`,
+        );
+      }
     } catch (error) {
-      if (error instanceof NotAcquired) return null;
+      await lock.release({ failed: true });
       throw error;
     }
+    await lock[Symbol.asyncDispose]();
+    return result;
   }
 
-  /** Return the lock of `hold`, for whose release `close` waits. */
-  #createLock(hold: Hold, onRelease?: () => void): Lock {
+  async #acquirePermit(key: string, limit: number, options: LockOptions): Promise<PermitLock> {
+    const hold = await this.#acquirer.acquire(checkSemaphoreCall(key, limit, options));
+    return Object.assign(this.#createLock(hold, { fences: null }), { limit });
+  }
+
+  /** Return the lock of `hold`, for whose release `close` waits. Without `fences`, it is an exclusive one. */
+  #createLock<Fence extends number | null = number>(
+    hold: Use,
+    { fences, onRelease }: { fences?: GrantResponse["fence"]; onRelease?: () => void } = {},
+  ): Lock<Fence> {
     this.#unreleasedCount++;
-    return new Lock(hold, (releasing) => {
+    const trackRelease = (releasing: Promise<boolean>) => {
       this.#unreleasedCount--;
       onRelease?.();
       const forget = () => this.#running.delete(releasing);
       this.#running.add(releasing);
       releasing.then(forget, forget);
-    });
+    };
+    return new Lock(hold, trackRelease, fences);
   }
+}
+
+/** Return null for `NotAcquired`, and throw any other error. */
+function acceptNotAcquired(error: unknown): null {
+  if (error instanceof NotAcquired) return null;
+  throw error;
+}
+
+/** Check the `work` of the public call `name`, which takes the arguments `before` ahead of it. */
+function checkWork(name: string, before: string, work: unknown): void {
+  if (typeof work !== "function")
+    throw new TypeError(`${name} takes ${before}, a function and then options`);
+  refuseGeneratorFunctions(name, { "the work": work });
+}
+
+function checkSharedCall(keys: string | readonly string[], options: LockOptions): AcquireCall {
+  return { ...checkLockCall(keys, options), mode: "shared" };
+}
+
+function checkSemaphoreCall(key: string, limit: number, options: LockOptions): AcquireCall {
+  if (typeof key !== "string")
+    throw new TypeError(`a semaphore takes one string as its key, not ${describeType(key)}`);
+  if (typeof limit !== "number")
+    throw new TypeError(
+      `a semaphore takes its number of permits after its key, not ${inspect(limit)}; convert a text with Number(), or use withShared or tryShared for any number of holders`,
+    );
+  return { ...checkSharedCall(key, options), limit: checkRange("limit", limit, 1, PERMITS_MAX) };
 }
 
 function checkLockCall(given: string | readonly string[], options: LockOptions): AcquireCall {
@@ -437,7 +554,7 @@ function checkLockCall(given: string | readonly string[], options: LockOptions):
   for (const key of keys) {
     if (typeof key !== "string")
       throw new TypeError(
-        `a lock takes strings as keys, not ${describeType(key)}; only tryLock and withLock take a list of them`,
+        `a lock takes strings as keys, not ${describeType(key)}; only tryLock and withLock take a list of them, as do tryShared and withShared`,
       );
     checkKey(key);
   }

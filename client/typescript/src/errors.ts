@@ -31,6 +31,9 @@ export class NotAcquired extends Refused {}
 /** The key has a done record, which is in `problem.closed`. Do not repeat its work. */
 export class AlreadyDone extends NotAcquired {}
 
+/** A nested reader would wait behind a writer that waits for the reader's own caller. Release the outer lock, and start again. */
+export class Deadlock extends NotAcquired {}
+
 /** An earlier attempt may have had an effect. Pass `recover`, or let an operator resolve the key. */
 export class InDoubt extends NotAcquired {
   constructor(problem: Problem, subject: string) {
@@ -102,6 +105,7 @@ for (const [value, kind] of Object.entries({
   AlreadyDone,
   ClientClosed,
   ClusterReplaced,
+  Deadlock,
   HoldfastError,
   InDoubt,
   LockLost,
@@ -154,6 +158,7 @@ const REFUSALS = new Map([
   ["held", NotAcquired],
   ["wait_timeout", NotAcquired],
   ["closed", NotAcquired],
+  ["deadlock", Deadlock],
   ["already_done", AlreadyDone],
   ["declined", AlreadyDone],
   ["in_doubt", InDoubt],

@@ -5,24 +5,52 @@
 import { inspect } from "node:util";
 import type { Hold } from "./connection/hold.js";
 import { type LockLost, warn } from "./errors.js";
+import { quoteKeys } from "./keys.js";
 import { checkNames } from "./options.js";
+import type { Use } from "./uses.js";
+
+/** The type of a reader's `fence`. For a list of keys it may be null, because each key has a fence of its own. */
+export type SharedFence<Keys> = Keys extends string ? number : number | null;
 
 /** A held lock. Its members may be destructured. */
-export class Grant {
+export class Grant<Fence extends number | null = number> {
   readonly keys: readonly string[];
   /** Identifies this hold, as in the history. */
   readonly token: number;
-  /** Send this with every write. It is higher for each later holder of any of the keys. */
-  readonly fence: number;
-  readonly #hold: Hold;
+  /**
+   * Send this with every write. It is higher for each later holder of any of the keys.
+   *
+   * Readers that hold a key together have the same one. It is null for a reader whose keys have different ones: see `fenceFor`.
+   */
+  readonly fence: Fence;
+  readonly #hold: Use;
+  readonly #fences: Fences;
   #signal: AbortSignal | undefined;
 
-  /** @internal */
-  constructor(hold: Hold) {
+  /** @internal The fence of an exclusive lock is its token. */
+  constructor(hold: Use, fences: Fences = hold.response.token) {
     this.#hold = hold;
+    this.#fences = fences;
     this.keys = hold.response.keys;
-    this.token = this.fence = hold.response.token;
+    this.token = hold.response.token;
+    this.fence = findCommonFence(this.keys, fences) as Fence;
   }
+
+  /**
+   * Return the fencing token of one of the keys, by default the first.
+   *
+   * @throws RangeError This grant does not hold the key.
+   */
+  readonly fenceFor = (key: string = this.keys[0] as string): number => {
+    if (!this.keys.includes(key))
+      throw new RangeError(
+        `the lock ${quoteKeys(this.keys)} does not have the key ${inspect(key)}`,
+      );
+    const fence = findCommonFence([key], this.#fences);
+    if (fence === null)
+      throw new TypeError("a semaphore has no fence; use an exclusive lock for fenced writes");
+    return fence;
+  };
 
   /** Return the time for which the lock is certainly held, even if no renewal succeeds. */
   readonly remainingMs = (): number => this.#hold.remainingMs();
@@ -47,8 +75,18 @@ export class Grant {
   }
 }
 
+/** One fence for all keys, a fence for each key, or null for a permit. */
+type Fences = Use["response"]["fence"];
+
+/** Return the fence that all of `keys` have, or null if there is none. */
+function findCommonFence(keys: readonly string[], fences: Fences): number | null {
+  if (typeof fences === "number" || !fences) return fences ?? null;
+  const [first = null, ...others] = keys.map((key) => fences[key]);
+  return others.every((each) => each === first) ? first : null;
+}
+
 /** Reports a lock that nothing can release any more. It stays held, because its work may still run. */
-const droppedLocks = new FinalizationRegistry((hold: Hold) => {
+const droppedLocks = new FinalizationRegistry((hold: Use) => {
   if (hold.remainingMs() === 0) return;
   warn(
     `the lock ${inspect(hold.response.keys)} was dropped without a release, and stays held until this process exits; write \`await using lock = await hf.tryLock(key)\``,
@@ -57,15 +95,15 @@ const droppedLocks = new FinalizationRegistry((hold: Hold) => {
 });
 
 /** A grant that its caller releases, with `release` or by `await using`. It is renewed until then. */
-export class Lock extends Grant {
-  readonly #hold: Hold;
+export class Lock<Fence extends number | null = number> extends Grant<Fence> {
+  readonly #hold: Use;
   /** Is given the hold's release as soon as that has begun. */
   readonly #onRelease: (releasing: Promise<boolean>) => void;
   #isReleased = false;
 
   /** @internal */
-  constructor(hold: Hold, onRelease: (releasing: Promise<boolean>) => void) {
-    super(hold);
+  constructor(hold: Use, onRelease: (releasing: Promise<boolean>) => void, fences?: Fences) {
+    super(hold, fences);
     this.#hold = hold;
     this.#onRelease = onRelease;
     droppedLocks.register(this, hold, this);
@@ -82,7 +120,13 @@ export class Lock extends Grant {
   };
 
   /** Release the lock, and throw `LockLost` if it may have been lost before. */
-  async [Symbol.asyncDispose](): Promise<void> {
+  get [Symbol.asyncDispose](): () => Promise<void> {
+    // `await using` reads this property at its declaration, which is the only sign that the lock belongs to a block.
+    this.#hold.beginBlock?.();
+    return this.#dispose;
+  }
+
+  async #dispose(): Promise<void> {
     if (this.#isReleased) return;
     try {
       this.throwIfLost();
@@ -103,6 +147,16 @@ export class Lock extends Grant {
     return releasing;
   }
 }
+
+type WithoutFence<T> = Omit<T, "fence" | "fenceFor"> & {
+  /** The number of permits of the semaphore. */
+  readonly limit: number;
+};
+
+/** One permit of a semaphore. It has no fence, because its holders would fence each other out. */
+export type Permit = WithoutFence<Grant>;
+/** A permit that its caller releases, with `release` or by `await using`. It is renewed until then. */
+export type PermitLock = WithoutFence<Lock>;
 
 /** The grant of a `once` call or a payment. */
 export class Attempt extends Grant {

@@ -1,8 +1,8 @@
 // The public API.
 //
 // Mistakes to avoid, anywhere in this client:
-// * Changing a rule of `once`, `payment`, the admission or the reconciler in TypeScript only. The Python client has the same
-//   rules, and workers of both languages share keys. Change both, docs/reference/once-protocol.md and its test vectors together.
+// * Changing a rule of `once`, `payment`, readers, the admission or the reconciler in TypeScript only. The Python client has the
+//   same rules, and workers of both languages share keys. Change both, docs/reference/once-protocol.md and its vectors together.
 // * Loading a file of this package at run time, or relying on the name that JavaScript infers for a class. Users bundle and
 //   minify the client, which drops such a file and changes such a name.
 
@@ -12,6 +12,7 @@ export {
   AlreadyDone,
   ClientClosed,
   ClusterReplaced,
+  Deadlock,
   HoldfastError,
   InDoubt,
   LockLost,
@@ -28,7 +29,7 @@ export {
   Unsuitable,
 } from "./errors.js";
 export type { TlsOptions } from "./connection/credentials.js";
-export type { Attempt, Grant, Lock } from "./grant.js";
+export type { Attempt, Grant, Lock, Permit, PermitLock, SharedFence } from "./grant.js";
 export { done, NOT_DONE } from "./once.js";
 export type { CallOptions, Done, OnceFunction, OnceOptions } from "./once.js";
 export { UNKNOWN } from "./payments/outcomes.js";

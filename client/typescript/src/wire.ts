@@ -8,6 +8,7 @@ export interface Problem {
   field?: string;
   ended?: string;
   holders?: Array<Holder>;
+  queue_length?: number;
   closed?: ClosedKey;
   retry_after_ms?: number;
 }
@@ -23,6 +24,15 @@ export interface Holder {
   remaining_ms: number;
   redis?: boolean;
   ttl_ms?: number;
+}
+
+export interface Waiter {
+  mode: string;
+}
+
+export interface LockState {
+  holders: Array<Holder>;
+  waiters: Array<Waiter>;
 }
 
 export interface ClosedKey {
@@ -73,6 +83,7 @@ export interface OnceAttempt {
 
 export interface Grant {
   token: number;
+  fence: number | Record<string, number> | null;
   keys: Array<string>;
   previous: Previous | Record<string, Previous | null> | null;
   recovering?: number;
@@ -123,6 +134,7 @@ export const CHECK_AFTER_MS_MAX = 366 * DAY_MS;
 export const KEY_BYTES_MAX = 512;
 /** The cluster remembers this many forced and unreleased holds of a session, and drops the oldest. */
 export const FORCED_TOKENS_MAX = 1_000;
+export const PERMITS_MAX = 1_000_000;
 export const WAIT_MS_MAX = 30_000;
 export const RETAIN_MS_MAX = 30 * DAY_MS;
 /** The limit of a result, and of the kept arguments. */

@@ -19,12 +19,15 @@ async function record(send) {
     return data;
   };
   const readPrevious = (hold) => hold && { token: hold.token, failed: Boolean(hold.failed) };
-  const acquire = async (...keys) => {
-    const fields = { keys, request_id: ++requestId, wait_ms: 0, settled: requestId - 1 };
+  const acquire = (...keys) => acquireWith({}, ...keys);
+  const acquireWith = async (terms, ...keys) => {
+    const fields = { keys, request_id: ++requestId, wait_ms: 0, settled: requestId - 1, ...terms };
     const grant = await ask("locks/acquire", fields);
     if (!grant) return undefined;
     const holds = keys.length > 1 ? keys.map((key) => grant.previous[key]) : [grant.previous];
     transcript.push({ token: grant.token, keys: grant.keys, holds: holds.map(readPrevious) });
+    const fences = keys.map((key) => ({ token: grant.fence?.[key] ?? grant.fence }));
+    transcript.push(fences);
     tokens.push(grant.token);
     return grant.token;
   };
@@ -45,6 +48,9 @@ async function record(send) {
   await ask("locks/release", { token: await acquire(b), outcome: "unused" });
   await ask("locks/release", { token: 2 ** 50 });
   await acquire("");
+  const reader = { mode: "shared" };
+  for (const keys of [[b], [b], [a, b], [b, a]]) await acquireWith(reader, ...keys);
+  for (const limit of [2, 2, 2, 3]) await acquireWith({ ...reader, limit }, `${session}/permits`);
   token = await attempt({ recover: true });
   await ask("locks/mark", {
     token,

@@ -22,7 +22,18 @@ export const HEALTHY = {
 
 /** The path of each kind of entry on a stream, and its fields (docs/reference/stream.md). */
 const ENTRIES = {
-  4: ["locks/acquire", "session", "request_id", "keys", "wait_ms", "settled"],
+  4: [
+    "locks/acquire",
+    "session",
+    "request_id",
+    "keys",
+    "wait_ms",
+    "settled",
+    "owner",
+    "context",
+    "mode",
+    "limit",
+  ],
   5: ["locks/release", "session", "token", "outcome", "error"],
   7: ["locks/complete", "session", "token", "result", "retain_ms"],
   17: ["locks/mark", "session", "token", "mark", "check_after_ms", "note"],
@@ -46,13 +57,13 @@ function serveStream(webSocket, handshake, { script, decide, frames }) {
   const respond = async ([kind, call, ...values]) => {
     const [path, ...names] = ENTRIES[kind];
     const fields = names.map((name, index) => [name, values[index]]);
-    const body = Object.fromEntries(fields.filter(([, value]) => value !== null));
+    const body = Object.fromEntries(fields.filter(([, value]) => (value ?? null) !== null));
     const id = `${handshake.headers[REQUEST_HEADER]}/${call}`;
     const answer = await decide(id, path, body, handshake);
     pushLeader();
     if (answer.page) webSocket.send(answer.page);
     else if (answer.status) send([9, call, answer.status, answer]);
-    else send(kind === 4 ? [4, call, answer.token, 0, 0, 0, [null]] : [kind, call]);
+    else send(kind === 4 ? [4, call, answer.token, 0, answer.fence, 0, [null]] : [kind, call]);
   };
   send([0, 0, { ...GREETING, ...script.greeting }]);
   pushLeader();

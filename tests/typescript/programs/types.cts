@@ -27,6 +27,26 @@ export async function checkTypes(hf: holdfast.Client): Promise<number> {
   return settled + (await double({ id: 1 })) + (await hf.withLock("c", async ({ fence }) => fence));
 }
 
+export async function checkFences(hf: holdfast.Client): Promise<number[]> {
+  await using reader = await hf.tryShared("a");
+  await using several = await hf.tryShared(["a", "b"]);
+  await using permit = await hf.trySemaphore("c", 2);
+  if (!reader || !several || !permit) return [];
+  // @ts-expect-error: a permit has no fence.
+  await hf.withSemaphore("c", 2, ({ fence }) => fence);
+  // @ts-expect-error: nor has one that its caller releases.
+  permit.fenceFor("c");
+  // @ts-expect-error: a permit cannot stand for a lock that has a fence.
+  const grant: holdfast.Grant = permit;
+  // @ts-expect-error: a semaphore needs its limit.
+  await hf.trySemaphore("c");
+  // @ts-expect-error: the keys of a reader may have different fences.
+  const common: number = several.fence;
+  await hf.releaseLock(permit);
+  const one = await hf.withShared("a", ({ fence }) => fence);
+  return [reader.fence, one, several.fenceFor("b"), permit.limit, grant.token, common];
+}
+
 type Order = { id: string; amount: number; customer?: { id: string; cards: { id: string }[] } };
 
 function checkPaths(hf: holdfast.Client) {

@@ -29,9 +29,12 @@
 //     turns grow           only on refusals that follow a turn           also by comparison with the first refusal
 //     the last ask         is always made                                is left out if an equal request was just refused
 //     "permit"             is only for the retry of a crowded key        is the word for what any gate gives
+//
+// A permit of a semaphore is a lock like any other here: it passes the gates while it is asked for, and none while it is held.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { type AcquireCall, type Answer, type Ask, askWithoutWaiting } from "./call.js";
+import { now } from "./clock.js";
 import { Gate } from "./gate.js";
 import { Lines } from "./lines.js";
 import { Places, RANK } from "./places.js";
@@ -67,6 +70,11 @@ export class Admission {
    */
   acquire<T>(call: AcquireCall, signals: Signals, ask: Ask<T>): Promise<Answer<T>> {
     const rank = call.rank ?? this.rankAcquire();
+    if (call.outageMs) {
+      const waitUntil = now() + call.outageMs;
+      const taking = this.places.take(signals, rank, call.outageMs);
+      return taking.then((place) => askWithoutWaiting(ask, place, { waitUntil }));
+    }
     if (call.waitMs === 0) {
       return this.places.take(signals, rank).then((place) => askWithoutWaiting(ask, place));
     }

@@ -16,6 +16,8 @@
 //     a waiter's last ask              0                 0                 when it got its place (*)
 //
 // (*) Moved back by the time for which it has just queued without any node responding.
+//
+// With `outageMs`, a call without a wait has the `waitUntil` and the `timeoutFrom` of an ask after a turn.
 
 import type { OnceAttempt, Problem } from "../wire.js";
 import type { Place } from "./places.js";
@@ -23,8 +25,14 @@ import type { Place } from "./places.js";
 export interface AcquireCall {
   /** The keys, which are granted together. With an `attempt`, the first is the work's own key, and the rest are its `lock` keys. */
   keys: readonly string[];
+  /** Set for a reader, and for a permit of a semaphore. Any other call is exclusive. */
+  mode?: "shared";
+  /** The number of permits of a semaphore. */
+  limit?: number;
   /** How long to wait if a key is held. */
   waitMs: number;
+  /** For a call without a wait: how much longer than the timeout it bears an outage, because its caller is willing to wait. */
+  outageMs?: number;
   /** Whether `waitMs` is the default of `once` or `payment`, which the client may extend, and not the caller's choice. */
   hasDefaultWait?: boolean;
   signal?: AbortSignal;

@@ -12,8 +12,14 @@ import type { Seats } from "./seats.js";
 /** The size of a front: enough that a release always finds a successor at the cluster. */
 const FRONT = 8;
 
-/** Return the name of the line of `call`. Calls of `once` or `payment` that have `lock` keys compete for those alone. */
-export function nameLine({ keys, attempt }: AcquireCall): string {
+/**
+ * Return the name of the line of `call`. Calls of `once` or `payment` that have `lock` keys compete for those alone.
+ *
+ * Readers and writers share a line, so that neither overtakes the other. Each limit of a semaphore has its own, so that the
+ * cluster reports a conflict at once.
+ */
+export function nameLine({ keys, attempt, limit }: AcquireCall): string {
+  if (limit !== undefined) return `${keys[0]}\0${limit}`;
   const hasLockKeys = attempt && keys.length > 1;
   const contested = hasLockKeys ? keys.slice(1) : keys;
   return contested.join("\n");

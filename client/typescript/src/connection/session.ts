@@ -135,6 +135,8 @@ export class Session implements HoldSession {
       const remainingWaitMs = Math.max(terms.seatedUntil - now(), 0);
       return {
         keys: call.keys,
+        mode: call.mode,
+        limit: call.limit,
         attempt,
         settled: this.#findFinishedId(),
         wait_ms: Math.ceil(Math.min(remainingWaitMs, wire.WAIT_MS_MAX)),

@@ -30,12 +30,16 @@ export interface Greeting {
   frame_bytes_max: number;
 }
 
+const ACQUIRE_FIELDS = ["session", "request_id", "keys", "wait_ms", "settled"];
+/** An acquire with a `mode` has a longer entry. That field cannot be null, so an exclusive acquire ends before it. */
+const SHARED_ACQUIRE = {
+  kind: KIND.acquire,
+  fields: [...ACQUIRE_FIELDS, "owner", "context", "mode", "limit"],
+};
+
 /** The kind of each request that the stream carries, and its fields in order. Null stands for an absent one. */
 const LAYOUTS: Record<string, { kind: number; fields: string[] }> = {
-  "locks/acquire": {
-    kind: KIND.acquire,
-    fields: ["session", "request_id", "keys", "wait_ms", "settled"],
-  },
+  "locks/acquire": { kind: KIND.acquire, fields: ACQUIRE_FIELDS },
   "locks/release": { kind: KIND.release, fields: ["session", "token", "outcome", "error"] },
   "locks/complete": { kind: KIND.complete, fields: ["session", "token", "result", "retain_ms"] },
   "locks/mark": { kind: KIND.mark, fields: ["session", "token", "mark", "check_after_ms", "note"] },
@@ -50,7 +54,7 @@ const decoder = new Decoder();
 
 /** Return the entry of a request, or undefined if it needs plain HTTP. */
 export function buildEntry(call: number, path: string, body: Body): Entry | undefined {
-  const layout = LAYOUTS[path];
+  const layout = path === "locks/acquire" && body.mode ? SHARED_ACQUIRE : LAYOUTS[path];
   // A node withdraws a waiter as soon as its own connection closes. On a stream, a dead worker could still be granted its keys.
   if (!layout || body.wait_ms) return undefined;
   for (const name in body) {
@@ -99,9 +103,13 @@ function readGrant(keys: string[], response: Entry): wire.Grant {
   const token = response[2] as number;
   if (!Number.isSafeInteger(token)) throw new Error("a grant has no token");
   const holds = (response[6] as (PreviousItem | null)[]).map(readPrevious);
-  if (keys.length === 1) return { token, keys, previous: holds[0] ?? null };
+  const fences = response[4] as number | number[] | null;
+  const fence = Array.isArray(fences)
+    ? Object.fromEntries(keys.map((key, index) => [key, fences[index] as number]))
+    : fences;
+  if (keys.length === 1) return { token, fence, keys, previous: holds[0] ?? null };
   const previous = Object.fromEntries(keys.map((key, index) => [key, holds[index] ?? null]));
-  return { token, keys, previous };
+  return { token, fence, keys, previous };
 }
 
 function readPrevious(item: PreviousItem | null): wire.Previous | null {
