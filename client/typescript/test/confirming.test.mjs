@@ -3,7 +3,14 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
-import { ClusterReplaced, connect, NOT_DONE, RecordsLost, Refused, Sealed } from "../dist/index.mjs";
+import {
+  ClusterReplaced,
+  connect,
+  NOT_DONE,
+  RecordsLost,
+  Refused,
+  Sealed,
+} from "../dist/index.mjs";
 import { HEALTHY, problem, startNode } from "./nodes.mjs";
 import { sleep } from "./time.mjs";
 
