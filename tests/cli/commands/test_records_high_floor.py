@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import json
-import re
 import uuid
 from pathlib import Path
 
@@ -94,36 +93,28 @@ def test_python_api_warns_and_refuses_only_above_the_bound(caplog):
             hf.import_records(first.records, floor=first.floor, operator="olga")
 
 
-@pytest.mark.parametrize("target", ["sqlite", "cluster"])
-def test_program_of_the_page_moves_the_records_and_the_fences_keep_rising(
-    start_restored, target, tmp_path, monkeypatch, capsys
-):
+def test_cluster_with_a_higher_incarnation_takes_the_move_and_the_fences_keep_rising(start_restored):
     old = start_restored(INCARNATION, "--without-backup")
     with holdfast.connect_sync(old) as hf:
-        store_results(hf, "p/1", "p/2", "renewed")
-        token = hf.read_lock("renewed").closed.token
-    reopen = ("renewed", "--new-idempotency-key", "--reason", "r", "--operator", "o", "--yes")
-    reopened = run("resolve", *reopen, "--token", token, "--endpoints", old)
-    assert reopened.exit_code == 0, reopened.stderr
-    exported = run("records", "export", "--endpoints", old)
-    assert HEADING in exported.stderr
-    floor = int(re.search(r"the fence floor (\d+)", exported.stderr)[1])
-
-    if target == "sqlite":
-        new = f"sqlite:///{tmp_path / 'new.db'}?fence_floor={floor}"
-    else:
-        new = start_restored(floor // 2**40 + 1, "--without-backup")
-    monkeypatch.setenv("OLD", old)
-    monkeypatch.setenv("NEW", new)
-    (program,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    for _ in range(2):
-        exec(program, {})  # noqa: S102 - our own page
-        assert re.fullmatch(r"renewed not copied: .*\n", capsys.readouterr().out)
-
-    with holdfast.connect_sync(new) as hf:
+        store_results(hf, "p/1", "p/2")
+        floor = hf.read_records().floor
+    new = start_restored(floor // 2**40 + 1, "--without-backup")
+    moved = run("move", old, new, "--operator", "o")
+    assert moved.exit_code == 0, moved.stderr
+    with holdfast.connect_sync(new) as hf, hf.lock("any") as grant:
         assert [each.key for each in hf.all_closures()] == ["p/1", "p/2"]
-        with hf.lock("renewed") as grant:
-            assert grant.fence > floor
+        assert grant.fence > floor
+
+
+def test_move_refuses_an_idempotency_key_that_was_renewed_above_the_bound(tmp_path):
+    old = create_sqlite_store(tmp_path / "old.db", HIGH)
+    with holdfast.connect_sync(old) as hf:
+        token = hf.read_lock("p/1").closed.token
+        hf.resolve("p/1", token=token, reason="r", operator="o", new_idempotency_key=True)
+        new = f"sqlite:///{tmp_path / 'new.db'}?fence_floor={HIGH + 2**40}"
+        refused = run("move", old, new, "--operator", "o")
+        assert (refused.exit_code, "'p/1' cannot be moved" in refused.stderr) == (1, True)
+        assert hf.read_move() is None
 
 
 def test_backup_and_restore_move_the_records_between_clusters(start_restored, tmp_path):

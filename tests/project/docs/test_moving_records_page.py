@@ -1,4 +1,4 @@
-"""Tests that the documented move of records from PostgreSQL to a cluster charges and books each payment once."""
+"""Tests that the documented move from PostgreSQL to a cluster charges and books each payment once."""
 
 from __future__ import annotations
 
@@ -140,12 +140,13 @@ def test_move_from_postgresql_to_a_cluster_charges_every_payment_once(
             for _ in range(6 * len(KINDS)):
                 create_payment(collect, payments)
             with run_workers(collect, payments):
-                run_step()
-            collect("timed-out-1", AMOUNT)  # the rehearsal has brought its doubt
-        moved = list(payments)
-        summary = run_step()
-        assert "updated" in summary
-        assert "all keys: verified for another 30 d, after an import by olga" in run_step()
+                assert "nothing was changed" in run_step()
+            collect("timed-out-1", AMOUNT)  # the rehearsal has seen its doubt
+            moved = list(payments)
+            summary = run_step()
+            with pytest.raises(holdfast.Sealed):
+                collect("paid-forgotten", AMOUNT)
+        assert "payments/timed-out-5/collect" in run_step()
 
         with holdfast.connect_sync(cluster_endpoints, ttl=60) as new:
             collect = shop.declare(new)
