@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import sqlalchemy as sa
 
 import holdfast
 from cli.move.moved_work import OPERATOR, check_arrival, fill, grants
 from kit.cluster import run_in_background
 from kit.command import run
+from kit.waiting import block_until
 
 
 @pytest.fixture
@@ -66,6 +69,31 @@ def test_two_addresses_of_one_store_are_refused_and_leave_it_open(postgres_url):
         refused = run("move", postgres_url, alias, *OPERATOR)
         assert (refused.exit_code, "the same store" in refused.stderr) == (1, True)
         assert grants(hf)
+
+
+@pytest.mark.usefixtures("rare_renewals")
+def test_holder_whose_renewal_commits_after_its_old_deadline_is_waited_for(
+    postgres_url, sqlite_url
+):
+    engine = sa.create_engine(postgres_url, poolclass=sa.NullPool)
+    set_deadline = sa.text("UPDATE holdfast_sessions SET deadline_ms = deadline_ms + :change")
+    count_blocked = sa.text(
+        "SELECT count(*) FROM pg_locks WHERE NOT granted AND locktype = 'transactionid'"
+    )
+    with (
+        holdfast.connect_sync(postgres_url, ttl=600) as old,
+        old.lock("accounts/7"),
+        engine.connect() as renewal,
+        ThreadPoolExecutor(1) as threads,
+    ):
+        renewal.execute(set_deadline, {"change": -600_000})
+        renewal.commit()
+        renewal.execute(set_deadline, {"change": 600_000})
+        assert not old.list_locks().locks
+        moving = threads.submit(run, "move", postgres_url, sqlite_url, *OPERATOR, "--wait", 0)
+        block_until(lambda: moving.done() or renewal.scalar(count_blocked))
+        renewal.commit()
+        assert (moving.result().exit_code, "accounts/7" in moving.result().stderr) == (1, True)
 
 
 def test_cluster_that_is_too_small_is_refused_before_the_source_is_sealed(

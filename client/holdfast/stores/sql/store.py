@@ -284,6 +284,8 @@ class SqlStore(Store):
             if call.new.is_sealed:
                 while await self._write_txn(moves.refuse_waiters):  # no new ones can queue
                     pass
+                while await self._write_txn(moves.end_overdue_sessions):
+                    pass
             else:
                 await self._write_txn(moves.remove_triggers)
         except sweeping.FAILURES as error:

@@ -2,7 +2,7 @@
 
 A change has two steps, and its repeat makes up for a step that was not reached:
 
-    to a sealed state   `change_move` creates the triggers, then writes the row   `refuse_waiters` empties the queues
+    to a sealed state   `change_move` creates the triggers, then writes the row   `refuse_waiters`, `end_overdue_sessions`
     to an open state    `change_move` writes the row                              `remove_triggers`
 
 Invariants:
@@ -25,8 +25,9 @@ from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.dialect import get_dialect
 from holdfast.stores.sql.rows import key_rows, move_rows, outcomes, periods
 from holdfast.stores.sql.schema import seal_triggers
+from holdfast.stores.sql.schema.holder_codec import GROUP_PREFIX
 from holdfast.stores.sql.schema.statements import DEQUEUE
-from holdfast.stores.sql.schema.tables import queue
+from holdfast.stores.sql.schema.tables import now_ms, queue, sessions
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -35,8 +36,14 @@ if TYPE_CHECKING:
     from holdfast.table.operations import ChangeMove
 
 WAITERS_PER_BATCH: Final = 200
-"""The most waiters that one transaction refuses."""
+"""The most waiters that one transaction refuses, and the most sessions that it ends."""
 
+_SOME_OVERDUE_SESSIONS: Final = (
+    select(sessions.c.id)
+    .where(sessions.c.ended.is_(None), sessions.c.deadline_ms <= now_ms())
+    .where(~sessions.c.id.startswith(GROUP_PREFIX))
+    .limit(WAITERS_PER_BATCH)
+)
 _SOME_WAITERS: Final = (
     select(queue.c.session, queue.c.number, queue.c.names)
     .order_by(queue.c.key, queue.c.number)
@@ -87,6 +94,18 @@ def refuse_waiters(connection: Connection) -> bool:
         else:
             send(connection, DEQUEUE, {"some_keys": keys, "a_number": number})
     return True
+
+
+def end_overdue_sessions(connection: Connection) -> bool:
+    """End a batch of sessions whose deadline has passed, and return whether there were any.
+
+    A listing omits the holds of such a session, although a renewal that is about to commit would keep them. Ending the session
+    waits for that renewal. A group needs no end, because each member has a session of its own.
+    """
+    overdue = sorted(connection.scalars(_SOME_OVERDUE_SESSIONS))
+    for session in overdue:
+        key_rows.expire_if_overdue(connection, session)
+    return bool(overdue)
 
 
 def remove_triggers(connection: Connection) -> None:
