@@ -13,7 +13,7 @@ from holdfast.cli import connection, exit_codes
 from holdfast.cli.errors import print_error_and_get_exit_code
 from holdfast.cli.move import opening, procedure
 from holdfast.cli.move.checks import Inventory
-from holdfast.cli.move.moving_store import MovingStore
+from holdfast.cli.move.moving_store import MissingStore, MovingStore
 from holdfast.cli.move.stages import MoveRefused
 from holdfast.cli.options import json_option, operator_option, wait_option
 from holdfast.cli.output import print_error, print_json, print_line
@@ -70,7 +70,7 @@ def move(
         if not is_new:
             connection.require_existing_store(target, "TARGET")
         if dry_run:
-            examined = opening.stand_in_for_missing(new, target) if is_new else new
+            examined = MissingStore(new) if is_new else new
             with _exit_on_failure(()):
                 rehearsal = procedure.rehearse(old, examined, options)
             _print_rehearsal(old, new, rehearsal, is_new=is_new, as_json=as_json)

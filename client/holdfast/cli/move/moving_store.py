@@ -51,12 +51,18 @@ class Records(NamedTuple):
 
 
 class MovingStore:
-    """The source or the target of a move. `name` is its address without secrets."""
+    """The source or the target of a move.
 
-    def __init__(self, name: str, pool: RequestPool, *, is_cluster: bool) -> None:
+    `name` is its address without secrets. `fence_floor` is that option of the address, which the store applies at its first write.
+    """
+
+    def __init__(
+        self, name: str, pool: RequestPool, *, is_cluster: bool, fence_floor: int = 0
+    ) -> None:
         self.name = name
         self.pool = pool
         self.is_cluster = is_cluster
+        self.fence_floor = fence_floor
 
     def call[T](self, request: Callable[[holdfast.Client], T]) -> T:
         """Return the response to a request that is safe to repeat."""
@@ -98,7 +104,7 @@ class MovingStore:
             for page in pages:
                 yield from page.records
 
-        return Records(first.floor, iterate())
+        return Records(max(first.floor, self.fence_floor), iterate())
 
     def read_holds(self) -> Holds:
         """Return the first keys that are in use. Only a cluster has lock delays."""
@@ -118,9 +124,8 @@ class MovingStore:
 class MissingStore(MovingStore):
     """The SQL store that a move would create, as a dry run sees it. Any request would create it."""
 
-    def __init__(self, store: MovingStore, fence_floor: int) -> None:
-        super().__init__(store.name, store.pool, is_cluster=False)
-        self._fence_floor = fence_floor
+    def __init__(self, store: MovingStore) -> None:
+        super().__init__(store.name, store.pool, is_cluster=False, fence_floor=store.fence_floor)
 
     @override
     def read_side(self) -> Side:
@@ -128,7 +133,7 @@ class MissingStore(MovingStore):
 
     @override
     def read_records(self) -> Records:
-        return Records(self._fence_floor, iter(()))
+        return Records(self.fence_floor, iter(()))
 
     @override
     def read_holds(self) -> Holds:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from holdfast.cli import connection, exit_codes
-from holdfast.cli.move.moving_store import MissingStore, MovingStore
+from holdfast.cli.move.moving_store import MovingStore
 from holdfast.cli.output import fail
 from holdfast.cli.records.record_transfer import CLUSTER_BATCHES_IN_FLIGHT, RequestPool
 from holdfast.connection.credentials import Credentials
@@ -29,8 +29,12 @@ def open_store(
             exit_codes.USAGE,
         )
     client = connection.connect_blocking(address, argument, credentials)
+    parsed = parse_store_address(address)
+    fence_floor = 0 if parsed is None else parsed.fence_floor
     with RequestPool(client, CLUSTER_BATCHES_IN_FLIGHT if kind is None else 1) as pool:
-        yield MovingStore(name_store(address), pool, is_cluster=kind is None)
+        yield MovingStore(
+            name_store(address), pool, is_cluster=kind is None, fence_floor=fence_floor
+        )
 
 
 def name_store(address: str) -> str:
@@ -46,12 +50,6 @@ def name_store(address: str) -> str:
         nodes = map(urlsplit, parse_endpoints(address))
         name = ",".join(f"{each.scheme}://{each.netloc.rpartition('@')[2]}" for each in nodes)
     return name.encode(errors="replace")[:MOVE_ADDRESS_BYTES_MAX].decode(errors="ignore")
-
-
-def stand_in_for_missing(store: MovingStore, address: str) -> MovingStore:
-    """Return what a dry run reads instead of the missing `store` at `address`."""
-    parsed = parse_store_address(address)
-    return MissingStore(store, 0 if parsed is None else parsed.fence_floor)
 
 
 def is_missing(address: str) -> bool:
