@@ -40,11 +40,22 @@ FIND_CUT_LINES = """() => [...document.querySelectorAll("pre > code")]
     .filter((block) => block.scrollWidth > block.clientWidth)
     .map((block) => block.innerText.split("\\n").sort((a, b) => b.length - a.length)[0])"""
 """Returns the longest line of each code block that needs scrolling."""
-FIND_CLIPPED_TEXT = """() => [...document.querySelectorAll("article :is(h1, h2, h3, h4, p, li, img)")]
-    .filter((each) => !each.closest("table"))
+FIND_CLIPPED_TEXT = """() => [...document.querySelectorAll("article :is(h1, h2, h3, h4, p, li)")]
+    .filter((each) => !each.closest("table, p:has(> img)"))
     .filter((each) => each.getBoundingClientRect().left + each.scrollWidth > innerWidth)
-    .map((each) => each.innerText || each.alt)"""
-"""Returns what reaches beyond the window. Tables and code blocks scroll by themselves."""
+    .map((each) => each.innerText)"""
+"""Returns what reaches beyond the window. Tables, pictures and code blocks scroll by themselves."""
+FIND_UNREADABLE_PICTURES = """() => [...document.querySelectorAll("article img[src$='.svg']")]
+    .filter((each) => each.getBoundingClientRect().width < 0.7 * each.naturalWidth
+        || getComputedStyle(each.parentElement).overflowX !== "auto")
+    .map((each) => each.alt)"""
+"""Returns the diagrams whose text has shrunk below about 11 pixels, or that do not scroll."""
+FIND_CUT_CELLS = """() => [...document.querySelectorAll("article td")]
+    .filter((each) => each.textContent.length > 60 && !each.closest("table").querySelector("[style*=right]"))
+    .filter((each) => each.offsetWidth < innerWidth / 2
+        || each.getBoundingClientRect().left + each.scrollWidth > innerWidth)
+    .map((each) => each.innerText)"""
+"""Returns the sentences in tables that are squeezed, or reach beyond the window. Tables of figures scroll instead."""
 SHOW_BODY = """async ([address, html]) => {
     const base = document.querySelector("base") ?? document.head.appendChild(document.createElement("base"));
     base.href = address;
@@ -93,15 +104,14 @@ async def browser(external_programs: None) -> AsyncIterator[Browser]:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def page(browser: Browser, site: Path) -> Page:
-    """Return a page without the site's scripts, which do not affect the layout."""
+    """Return a page without the theme's scripts, which do not affect the layout."""
     page = await browser.new_page(java_script_enabled=False)
     await page.goto((site / "index.html").as_uri())
     return page
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def search(browser: Browser, site: Path) -> Page:
-    """Return the home page with its search box open. The search does not work on `file:` addresses."""
+async def visit_home_page(browser: Browser, site: Path) -> Page:
+    """Return the home page with the site's scripts, whose search does not work on `file:` addresses."""
 
     async def serve_file(route: Route) -> None:
         await route.fulfill(path=site / urlsplit(route.request.url).path.lstrip("/"))
@@ -110,6 +120,13 @@ async def search(browser: Browser, site: Path) -> Page:
     page.set_default_timeout(WAIT_MS)
     await page.context.route("**/*", serve_file)
     await page.goto("http://localhost/index.html")
+    return page
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def search(browser: Browser, site: Path) -> Page:
+    """Return the home page with its search box open."""
+    page = await visit_home_page(browser, site)
     await page.locator(".md-search__button").click()
     return page
 
@@ -117,6 +134,7 @@ async def search(browser: Browser, site: Path) -> Page:
 async def show(page: Page, site: Path, name: Path) -> None:
     file = site / name.with_suffix(".html")
     await page.evaluate(SHOW_BODY, [file.as_uri(), file.read_text("utf-8")])
+    await page.evaluate((site / "site.js").read_text("utf-8"))
 
 
 async def find_on_every_page(page: Page, site: Path, script: str) -> list[str]:
@@ -134,9 +152,21 @@ async def test_reader_sees_whole_code_on_a_laptop(site: Path, page: Page) -> Non
     assert not cut, "\n".join(["keep code within 100 columns:", *cut])
 
 
-async def test_reader_sees_whole_text_on_a_phone(site: Path, page: Page) -> None:
+async def test_reader_can_read_text_diagrams_and_tables_on_a_phone(site: Path, page: Page) -> None:
     await page.set_viewport_size(PHONE)
-    assert await find_on_every_page(page, site, FIND_CLIPPED_TEXT) == []
+    scripts = ", ".join([FIND_CLIPPED_TEXT, FIND_UNREADABLE_PICTURES, FIND_CUT_CELLS])
+    assert await find_on_every_page(page, site, f"[{scripts}].flatMap((find) => find())") == []
+
+
+async def test_site_follows_each_change_of_the_systems_colour_scheme(
+    browser: Browser, site: Path
+) -> None:
+    async with await visit_home_page(browser, site) as page:
+        for system, scheme in (("dark", "slate"), ("light", "default")):
+            await page.emulate_media(color_scheme=system)
+            await page.reload()
+            body = expect(page.locator("body"))
+            await body.to_have_attribute("data-md-color-scheme", scheme, timeout=WAIT_MS)
 
 
 async def test_python_reference_shows_values_of_defaults(site: Path, page: Page) -> None:
@@ -174,6 +204,10 @@ async def test_no_page_of_the_http_reference_is_huge(site: Path, page: Page) -> 
         ("AcquireLock", "reference/python/locks.html#.*acquire_lock.*"),
         ("acquire_lock", "reference/python/locks.html#.*acquire_lock.*"),
         ("ReleaseLock", "reference/python/locks.html#.*release_lock"),
+        ("what if my lock is lost", "guide/client.html#when-a-lock-is-lost"),
+        ("What happens when a lock is lost?", "guide/client.html#when-a-lock-is-lost"),
+        ("how to lock a Django row", "guide/django.html#"),
+        ("how do I bill a subscription", "guide/subscriptions.html#"),
         ("unique task", "guide/celery.html#.*unique-task.*"),
         ("select_for_update", "guide/django.html#.*select_for_update.*"),
         ("who holds", "operations/operators.html#who-holds-the-lock"),

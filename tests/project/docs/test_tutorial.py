@@ -2,95 +2,65 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import io
 import re
+import shlex
+import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import pytest
 
-import holdfast
 from holdfast.stores.memory import store as memory
-from holdfast_coordinator.local_cluster import LocalCluster
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from holdfast_coordinator.local_cluster import find_free_ports
+from kit.terminal import Terminal
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-PAGE = Path(__file__).parents[3] / "docs" / "guide" / "tutorial.md"
-INSTALL = "pip install '.[server,postgres]'\n"
-CLUSTER = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
-POSTGRES = "postgresql://app@localhost/app"
+ROOT = Path(__file__).parents[3]
+PAGE = ROOT / "docs" / "guide" / "tutorial.md"
+DEFAULT_PORTS = [str(base + node) for base in (7600, 7700, 7800) for node in (1, 2, 3)]
 
 
-def blocks() -> list[tuple[str, str]]:
-    """Return the language and text of each fenced code block of the tutorial."""
-    return re.findall(r"^```(\w+)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
-
-
-class Reader:
-    """A simulated reader who runs the tutorial's code, with its addresses replaced by those of the test servers."""
-
-    def __init__(
-        self, runner: asyncio.Runner, cluster: LocalCluster, addresses: dict[str, str]
-    ) -> None:
-        self.commands: dict[str, Callable[[], object]] = {
-            INSTALL: lambda: None,  # whoever runs the tests has done so
-            "holdfast up\n": lambda: runner.run(cluster.__aenter__()),
-            'kill -9 "$LEADER"\n': lambda: runner.run(self.kill_the_leader()),
-        }
-        self._cluster = cluster
-        self._addresses = addresses
-        self._names: dict[str, Any] = {"__name__": "tutorial"}
-
-    async def kill_the_leader(self) -> None:
-        async with holdfast.connect(self._cluster.endpoints) as hf:
-            leader = (await hf.status()).leader
-        assert leader is not None
-        await self._cluster.kill(leader)
-
-    def run(self, text: str) -> str:
-        """Run one Python block of the tutorial, and return what it printed."""
-        for written, real in self._addresses.items():
-            text = text.replace(written, real)
-        assert "localhost" not in text, "the page has an address that this test does not replace"
-        output = io.StringIO()
-        with contextlib.redirect_stdout(output):
-            exec(compile(text, PAGE.name, "exec"), self._names)  # noqa: S102 - our own page
-        return output.getvalue()
-
-
-def walk_tutorial(reader: Reader) -> None:
-    printed, compared = "", 0
-    for language, text in blocks():
+def walk_tutorial(page: str, terminals: contextlib.ExitStack) -> Terminal:
+    """Enter each block as it stands, and return the terminal of the cluster."""
+    names, printed, compared = {"__name__": "tutorial"}, "", 0
+    for language, text in re.findall(r"^```(\w+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
         if language == "text":
             assert printed == text
             printed, compared = "", compared + 1
             continue
         assert not printed, f"what a block prints stands below it: {printed}"
-        if language == "sh":
-            reader.commands[text]()
-        else:
-            assert language == "python"
-            printed = reader.run(text)
+        if language == "python":
+            with contextlib.redirect_stdout(io.StringIO()) as output:
+                exec(compile(text, PAGE.name, "exec"), names)  # noqa: S102 - our own page
+            printed = output.getvalue()
+        elif not text.startswith("pip install"):  # whoever runs the tests has done so
+            programs = shlex.quote(str(Path(sys.executable).parent))
+            terminal = Terminal("/bin/bash", "-c", f"PATH={programs}:$PATH; {text}")
+            terminals.callback(terminal.end_session)
+            terminal.wait_for_output("Ctrl-C stops it")
     assert not printed
     assert compared > 0
+    return terminal
 
 
+@pytest.mark.usefixtures("node_processes", "external_programs")
 def test_tutorial_prints_documented_output_twice_in_one_folder(
-    postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_cluster
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The tutorial must also work for a reader who repeats it with the data of the first run still present."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(memory, "_tables", {})  # as in a process that has just begun
-    with asyncio.Runner() as runner:
-        cluster = new_cluster()
-        addresses = {POSTGRES: postgres_url, CLUSTER: cluster.endpoints}
-        for _ in range(2):
-            try:
-                walk_tutorial(Reader(runner, cluster, addresses))
-            finally:
-                runner.run(cluster.stop())
+    ports = dict(zip(DEFAULT_PORTS, find_free_ports(len(DEFAULT_PORTS)), strict=True))
+
+    def read_with_free_ports(file: Path) -> str:
+        return re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda it: str(ports[it[0]]), file.read_text())
+
+    (tmp_path / "cluster.yml").write_text(read_with_free_ports(ROOT / "cluster.yml"))
+    for _ in range(2):
+        with contextlib.ExitStack() as terminals:
+            terminal = walk_tutorial(read_with_free_ports(PAGE), terminals)
+            terminal.wait_for_output(" died ")
+            terminal.type("\x03")
+            terminal.wait_for_output("stopped")
