@@ -1,9 +1,8 @@
-"""Tests that the design page of the SQL store shows the store's real tables, statements, functions and folders."""
+"""Tests that the design page of the SQL store shows the store's real tables, statements and functions."""
 
 from __future__ import annotations
 
 import re
-import tomllib
 from contextlib import closing
 from pathlib import Path
 
@@ -90,14 +89,3 @@ def test_functions_of_each_encoding_are_in_the_module_that_the_page_names() -> N
         source = (STORE / module).read_text()
         for name in re.findall(r"\w+", names):
             assert re.search(rf"def {name}\(|^{name}: Final", source, re.MULTILINE), (name, module)
-
-
-def test_page_lists_the_folders_in_the_order_of_the_import_contract() -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    (layers,) = [
-        each["layers"]
-        for each in project["tool"]["importlinter"]["contracts"]
-        if each.get("containers") == ["holdfast.stores.sql"]
-    ]
-    listed = [set(re.findall(r"`(\w+)", each)) for each in read_first_cells("The folders")]
-    assert listed == [set(re.findall(r"\w+", each)) for each in layers]

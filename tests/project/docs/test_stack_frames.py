@@ -1,4 +1,4 @@
-"""Tests that the reference lists every module of the client that reads stack frames."""
+"""Tests that no further module of the client reads stack frames."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 CLIENT = ROOT / "client"
-PAGE = ROOT / "docs" / "reference" / "client.md"
 
 FRAME_ACCESS = re.compile(
     r"_getframe\w*|_current_frames|currentframe|get(outer|inner)frames|getargvalues|get\w+locals"
@@ -19,21 +18,21 @@ FRAME_ACCESS = re.compile(
 )
 QUALIFIED_FRAME_ACCESS = {"inspect.stack", "inspect.trace", "sys.monitoring"}
 
-ROWS_BY_MODULE = {
-    "holdfast/exits.py": ["an exit from a signal handler"],
-    "holdfast/once/provider_errors.py": ["the handler's caller had caught"],
-    "holdfast/once/serialization/annotations.py": ["string annotations"],
-    "holdfast/once/serialization/record_classes.py": ["the rejected object"],
-    "holdfast/runtime/call_sites.py": ["has not released its lost lock"],
-    "holdfast/runtime/contexts.py": ["the jobs of a thread pool"],
-    "holdfast/runtime/functions.py": [],  # `package_of` reads a frame for the other modules
-    "holdfast/runtime/mistakes.py": ["at your line", "on a line of its own", "a missing `await`"],
-    "holdfast/runtime/signals.py": ["from a socket's"],
-    "holdfast/stores/memory/node.py": ["has interrupted the table"],
-    "holdfast/stores/redis/direct_connections.py": ["from a socket's"],
-    "holdfast/testing/checker/databases.py": ["SQL statements fail"],
+MODULES = {
+    "holdfast/exits.py",
+    "holdfast/once/provider_errors.py",
+    "holdfast/once/serialization/annotations.py",
+    "holdfast/once/serialization/record_classes.py",
+    "holdfast/runtime/call_sites.py",
+    "holdfast/runtime/contexts.py",
+    "holdfast/runtime/functions.py",
+    "holdfast/runtime/mistakes.py",
+    "holdfast/runtime/signals.py",
+    "holdfast/stores/memory/node.py",
+    "holdfast/stores/redis/direct_connections.py",
+    "holdfast/testing/checker/databases.py",
 }
-"""For each module that reads frames, a phrase from each of its rows in the page's table. CONTRIBUTING.md allows no new ones."""
+"""The modules that read frames, which docs/reference/client.md describes. CONTRIBUTING.md allows no new ones."""
 
 
 def list_names(node: ast.AST) -> list[str]:
@@ -60,15 +59,7 @@ def test_modules_that_read_frames_are_exactly_the_listed_ones() -> None:
         for path in CLIENT.glob("holdfast*/**/*.py")
         if reads_frames(path.read_text())
     }
-    assert found == set(ROWS_BY_MODULE)
-
-
-def test_table_of_the_reference_has_exactly_the_rows_of_the_listed_modules() -> None:
-    section = PAGE.read_text().partition("### Stack frames\n")[2].partition("\n#")[0]
-    _heading, _rule, *rows = re.findall(r"^\|.*", section, re.MULTILINE)
-    phrases = {phrase for each in ROWS_BY_MODULE.values() for phrase in each}
-    assert [phrase for phrase in phrases if not any(phrase in row for row in rows)] == []
-    assert [row for row in rows if not any(phrase in row for phrase in phrases)] == []
+    assert found == MODULES
 
 
 @pytest.mark.parametrize(

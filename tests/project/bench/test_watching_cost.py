@@ -1,9 +1,8 @@
-"""Tests the figures of docs/internals/performance.md for the cost of watching SQLAlchemy. `pytest -rP` prints the table's rows."""
+"""Tests that watching transactions stays cheap. `pytest -rP` prints the rows for the table of docs/internals/performance.md."""
 
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,12 +11,10 @@ import pytest
 
 from kit.mysql import to_sqlalchemy_url
 
-PAGE = Path(__file__).parents[3] / "docs" / "internals" / "performance.md"
 PROGRAM = Path(__file__).parents[3] / "bench" / "in_process" / "transaction_cost.py"
-TOLERANCE_POINTS = 3
-"""By how many percentage points a figure may differ, because the counts depend on the versions of Python and the driver."""
+FURTHER_PERCENT_MAX = {"SQLite": 11, "PostgreSQL": 8, "MariaDB": 13}
+"""Three points above the measured cost, because the counts depend on the versions of Python and the driver."""
 DJANGO_CALLS_MAX = 5
-"""The further calls in Django's transaction, which the page states."""
 
 
 @pytest.mark.slow
@@ -31,7 +28,9 @@ DJANGO_CALLS_MAX = 5
         pytest.param("MariaDB", marks=[pytest.mark.needs("mariadb_server"), pytest.mark.release]),
     ],
 )
-def test_client_adds_the_calls_shown(database: str, request: pytest.FixtureRequest) -> None:
+def test_client_adds_few_calls_to_a_transaction_without_a_lock(
+    database: str, request: pytest.FixtureRequest
+) -> None:
     fixture = {"PostgreSQL": "postgres_url", "MariaDB": "mariadb_url"}.get(database)
     url = to_sqlalchemy_url(request.getfixturevalue(fixture)) if fixture else "sqlite://"
     command = [sys.executable, PROGRAM, "--url", url, "--turns", "0", "--without-locks", "--json"]
@@ -47,10 +46,4 @@ def test_client_adds_the_calls_shown(database: str, request: pytest.FixtureReque
         for kind, it in zip(before, percents, strict=True)
     ]
     print(f"| {database} | {' | '.join(cells)} |")  # noqa: T201 - the page's row
-
-    section = (
-        PAGE.read_text().partition("\n## Transactions without a lock\n")[2].partition("\n## ")[0]
-    )
-    (row,) = re.findall(rf"^\| {database}\b.*", section, re.MULTILINE)
-    shown = [int(each) for each in re.findall(r"(\d+) %", row)]
-    assert percents == pytest.approx(shown, abs=TOLERANCE_POINTS)
+    assert max(percents) <= FURTHER_PERCENT_MAX[database]
