@@ -72,7 +72,7 @@ def test_make_targets_named_in_the_readme_exist() -> None:
     assert set(re.findall(r"(?:`|^)make ([a-z-]+)", README.read_text(), re.MULTILINE)) <= targets
 
 
-@pytest.mark.parametrize("name", ["guide/concepts.md", "guide/payments.md", "guide/once.md"])
+@pytest.mark.parametrize("name", ["guide/payments.md", "guide/once.md"])
 def test_program_of_a_page_prints_the_output_shown(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

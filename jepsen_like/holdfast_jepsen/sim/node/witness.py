@@ -1,6 +1,6 @@
 """The simulator's own record of what a node must remember about its peers in order to detect a rollback of their disks.
 
-What the node really remembers is checked against this lower bound, which follows docs/guide/limitations.md:
+What the node really remembers is checked against this lower bound, which follows docs/operations/members.md:
 
 * A peer's start count survives a power loss.
 * What the node heard before the last disconnection, or the last report of a peer's stored commit index, survives a process kill.
