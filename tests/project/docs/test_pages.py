@@ -21,6 +21,7 @@ PAGES = sorted(
         *ROOT.glob("*.md"),
         *ROOT.glob("docs/**/*.md"),
         *ROOT.glob("jepsen_like/*.md"),
+        *ROOT.glob("tests/*.md"),
         *ROOT.glob("examples/*/*.md"),
     ]
 )
