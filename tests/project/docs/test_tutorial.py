@@ -51,7 +51,6 @@ def test_tutorial_prints_documented_output_twice_in_one_folder(
 ) -> None:
     """The tutorial must also work for a reader who repeats it with the data of the first run still present."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(memory, "_tables", {})  # as in a process that has just begun
     ports = dict(zip(DEFAULT_PORTS, find_free_ports(len(DEFAULT_PORTS)), strict=True))
 
     def read_with_free_ports(file: Path) -> str:
@@ -59,6 +58,7 @@ def test_tutorial_prints_documented_output_twice_in_one_folder(
 
     (tmp_path / "cluster.yml").write_text(read_with_free_ports(ROOT / "cluster.yml"))
     for _ in range(2):
+        monkeypatch.setattr(memory, "_tables", {})  # as in a process that has just begun
         with contextlib.ExitStack() as terminals:
             terminal = walk_tutorial(read_with_free_ports(PAGE), terminals)
             terminal.wait_for_output(" died ")
