@@ -201,6 +201,12 @@ def describe_doubt_about_leader(poll: ClusterPoll) -> str | None:
     return None
 
 
+def find_reported_seal(poll: ClusterPoll) -> str | None:
+    """Return why the cluster is sealed for a move according to its most up-to-date node, or None if it is not."""
+    newest = max(poll.views, key=lambda view: view.applied_index, default=None)
+    return None if newest is None else newest.seal
+
+
 def collect_reports(responses: Mapping[str, NodeReport | HoldfastError]) -> ClusterPoll:
     """Split the nodes' responses into status reports and errors."""
     return ClusterPoll(

@@ -2898,7 +2898,7 @@ components:
       description: The diagnostic report of one node, returned by `GET /v1/cluster/node`.
       type: object
       additionalProperties: true
-      required: [cluster, cluster_id, node, version, format_levels, leader, term, ready, lag_ms, commit_index, applied_index, leader_changes, clock_us, boot, stalls, peers, syncs, timing, backlog, throttle, storage, certificates, settings, locks, doubts, reconcilers, backups, limits, redis_databases, usage, history, config, incarnation, members, directories, refused_directories, caller]
+      required: [cluster, cluster_id, node, version, format_levels, leader, term, ready, lag_ms, commit_index, applied_index, leader_changes, clock_us, boot, stalls, peers, syncs, timing, backlog, throttle, storage, certificates, settings, locks, doubts, reconcilers, backups, limits, redis_databases, usage, history, config, incarnation, members, directories, refused_directories, caller, seal]
       properties:
         cluster: {type: string}
         cluster_id: {oneOf: [{$ref: '#/components/schemas/ClusterId'}, {type: 'null'}], description: The id that tells clusters of the same name apart. Null until the cluster's first session.}
@@ -3161,6 +3161,7 @@ components:
                 the totals and the figures on done keys, attempts and bytes in `locks` are 0.
             admin: {type: boolean}
             force_prefixes: {type: array, items: {type: string}, description: The prefixes for which it has the right `force`.}
+        seal: {type: [string, 'null'], description: 'Why the cluster grants nothing, if it is sealed for a move. This is display text that may change.'}
     LockOrPage:
       description: A `Lock` or a `LockPage`.
       type: object

@@ -21,7 +21,12 @@ from holdfast.cli.cluster.fresh_answers import ask_for_fresh_answers
 from holdfast.cli.connection import connect_cluster
 from holdfast.cli.output import create_console, create_table, print_error, print_json, print_line
 from holdfast.health import denials
-from holdfast.health.cluster_poll import collect_reports, describe_doubt_about_leader, has_leader
+from holdfast.health.cluster_poll import (
+    collect_reports,
+    describe_doubt_about_leader,
+    find_reported_seal,
+    has_leader,
+)
 from holdfast.health.doubts import count_reported_doubts, format_counts
 from holdfast.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
 from holdfast.protocol.cluster.node_report import LockCountsView
@@ -113,6 +118,8 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
         f"leader {informed.leader}, term {view_of(informed).term}",
         f"{locks.sessions} sessions, {locks.holds} holds, {locks.waiters} waiters",
     ]
+    if (seal := find_reported_seal(collect_reports(now))) is not None:
+        parts.insert(0, seal)
     doubts = count_reported_doubts(collect_reports(now))
     if doubts is not None and doubts.in_doubt + doubts.pending:
         parts.append(format_counts(doubts))
@@ -173,6 +180,7 @@ def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
     return {
         "leader": None if informed is None else informed.leader,
         "term": None if informed is None else view_of(informed).term,
+        "seal": find_reported_seal(collect_reports(now)),
         **{f"{what}_per_second": rate for what, rate in _measure_rates(before, now).items()},
         "endpoints": nodes,
     }

@@ -12,9 +12,10 @@ from holdfast.cli.store_console.calls import StoreUnavailable
 from holdfast.cli.store_console.overviews import Chain, Overview, Ranking
 from holdfast.connection.transport import NoResponse
 from holdfast.console import ConsoleHandlers
+from holdfast.portable import describe_any_seal
 from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.problems import Problem, bad_request
-from holdfast.protocol.requests import ListPeriodsBody, StatusBody
+from holdfast.protocol.requests import ListPeriodsBody, ReadMoveBody, StatusBody
 from holdfast.runtime.logs import log
 from holdfast.wire import API_PREFIX, LIST_LIMIT_MAX, MS_PER_SECOND, Code
 
@@ -121,7 +122,9 @@ class _Api:
         doubts = msgspec.convert(await self._store.read(listing), views.ClosedPage)
         periods = msgspec.convert(await self._store.read(ListPeriodsBody()), views.PeriodsView)
         locks = {"in_doubt": len(doubts.closed), "has_more": doubts.next is not None}
-        return {"name": self._store.name, "locks": locks, "periods": periods.periods}
+        move = msgspec.convert(await self._store.read(ReadMoveBody()), views.MoveView).move
+        seal = describe_any_seal(move)
+        return {"name": self._store.name, "locks": locks, "periods": periods.periods, "seal": seal}
 
     async def _read_pause(self, request: web.Request) -> dict[str, object]:
         if (pause := await self._store.read_pause()) is None:

@@ -341,6 +341,8 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     refused_directories: dict[str, _Refusal]
     """The members whose data directory this node refuses, by name; the node itself if it was rolled back."""
     caller: CallerView = msgspec.field(default_factory=CallerView)
+    seal: str | None = None
+    """Why the cluster grants nothing, if it is sealed for a move. This is display text that may change."""
 
 
 wire.prepare_structs(*globals().values())

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
+from holdfast.health.availability import EMPTY_NODES_ADVICE
 from holdfast.health.cluster_poll import ClusterPoll
 from holdfast.health.diagnosis import diagnose
 from holdfast.health.finding import Finding
@@ -202,6 +203,10 @@ def _diagnose_node(report: NodeReportView, now_ms: int) -> list[Finding]:
 
 def _build_no_leader_finding(report: NodeReportView) -> Finding:
     node = report.node
+    if report.term == 0:
+        seen = "this node waits with an empty data directory, and has never had a leader"
+        advice = f"check with holdfast doctor whether other nodes have a leader. If none has: {EMPTY_NODES_ADVICE}"
+        return Finding("leader", "bad", (node,), seen, advice)
     unreachable = [peer.name for peer in report.peers if not peer.connected]
     seen = "this node knows no leader and cannot grant locks"
     if not unreachable:

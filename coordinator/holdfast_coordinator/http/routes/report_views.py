@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from holdfast.portable import describe_any_seal
 from holdfast.protocol.cluster.node_report import (
     BackupSummary,
     CallerView,
@@ -106,6 +107,7 @@ def build_node_report_view(
             admin=identity.has_right_on_any_key(Right.ADMIN),
             force_prefixes=list(identity.rights.get(Right.FORCE, ())),
         ),
+        seal=describe_any_seal(machine.state.move),
     )
 
 

@@ -15,27 +15,28 @@ const STATES = {
 
 export const name = () => "Cluster";
 export const everyMs = 60_000;
-export const load = async () => ({ age_ms: 0 }); // main.js already polls the cluster status
+export const load = async () => ({}); // main.js already polls the cluster status
 
 export function view({ page }) {
   const { cluster, report, findings, grantsPerSecond } = page;
   if (!cluster) return null;
-  const { locks } = report;
+  const { locks, caller } = report;
+  const isStale = page.isStale();
   return div(
     h1({ class: "unseen" }, "Cluster"),
-    titledSection("What to do", advice(findings, report)),
-    titledSection("Nodes", nodes(cluster, report), canTransfer(cluster) ? button({ type: "button", onClick: () => page.open(stepDown(cluster)) }, "Transfer the leadership…") : null),
+    titledSection("What to do", advice(findings, report, isStale)),
+    titledSection("Nodes", nodes(cluster, report, isStale), caller.admin && !isStale && canTransfer(cluster) ? button({ type: "button", onClick: () => page.open(stepDown(cluster)) }, "Transfer the leadership…") : null),
     titledSection("Reconcilers", reconcilers(report.reconcilers.heartbeats)),
     titledSection(
-      "Load",
+      caller.tenant ? "Load of your prefixes" : "Load",
       dl(
         { class: "figures" },
-        figure("Grants per second", grantsPerSecond === null ? "…" : count(Math.round(grantsPerSecond))),
+        caller.tenant ? null : figure("Grants per second", grantsPerSecond === null ? "…" : count(Math.round(grantsPerSecond))),
         figure("Held locks", count(locks.keys)),
         figure("Waiting", count(locks.waiters)),
         figure("Sessions", count(locks.sessions)),
         figure("In doubt", count(locks.in_doubt)),
-        figure("Total expired", count(locks.expired_total)),
+        caller.tenant ? null : figure("Total expired", count(locks.expired_total)),
       ),
     ),
   );
@@ -43,9 +44,9 @@ export function view({ page }) {
 
 const figure = (name, value) => div(dt(name), dd(value));
 
-const advice = (findings, report) => [
+const advice = (findings, report, isStale) => [
   findings.length === 0
-    ? p(badge("good", `${report.node} finds nothing wrong.`))
+    ? p(isStale ? badge("quiet", `${report.node} found nothing wrong at the last update.`) : badge("good", `${report.node} finds nothing wrong.`))
     : ul({ class: "findings" }, findings.map((each, place) => li({ key: `${each.check} ${place}` }, finding(each)))),
   p({ class: "faint" }, "These checks cover only this node and its connections. To compare the clocks, disks and settings of all nodes, run ", code("holdfast doctor"), "."),
 ];
@@ -62,13 +63,13 @@ function remedy(advice) {
   return command ? [words, code(command)] : `${advice}.`;
 }
 
-const nodes = (cluster, report) =>
+const nodes = (cluster, report, isStale) =>
   table(
     { class: "rows" },
     thead(tr(th("Node"), th("State"), th({ class: "figure" }, "Lag"), th("Version"), th("Console"))),
     tbody(
       cluster.nodes.map((node) => {
-        const [tone, words] = STATES[node.state];
+        const [tone, words] = isStale && STATES[node.state][0] === "good" ? ["quiet", `was ${node.state}`] : STATES[node.state];
         const version = node.name === cluster.node ? report.version : report.peers.find((peer) => peer.name === node.name)?.version;
         return tr(
           { key: node.name },

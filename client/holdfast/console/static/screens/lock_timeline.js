@@ -33,7 +33,7 @@ function bar(hold, first, now, scale) {
   const how = hold.ended ? ENDINGS[hold.ended] : "still held";
   return rect(
     { key: hold.token, x, y: 0, width, height: HEIGHT, class: hold.ended ?? "held" },
-    title(`${hold.owner ?? `token ${hold.token}`}: ${duration(end - hold.began)}, ${how}`),
+    title(`${hold.owner ?? `token ${hold.token}`}: ${duration(hold.held ?? end - hold.began)}, ${how}`),
   );
 }
 

@@ -27,7 +27,12 @@ export function diagnoseLock(lock, chain, usualMs, passed) {
 }
 
 // Describe a lock from stale data.
-export function describeStaleLock({ holders: [holder] }) {
+export function describeStaleLock(lock, passed) {
+  const [holder] = lock.holders;
+  if (lock.closed) {
+    const { tone, headline } = describeClosed(lock.closed, lock, passed);
+    return { tone, headline, advice: ["This was its state at the last update."] };
+  }
   const name = holder ? formatOwner(holder) : "Nobody";
   if (store) return { tone: "quiet", headline: `${name} held this lock at the last update.`, advice: [] };
   return {

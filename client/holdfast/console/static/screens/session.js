@@ -1,5 +1,5 @@
 // The screen for one session: its lease, held locks and pending acquires.
-import { readLocal } from "../api.js";
+import { canChangeKey, readLocal } from "../api.js";
 import { endHolds } from "../actions.js";
 import { button, code, div, h1, p, table, tbody, td, th, thead, tr } from "../elements.js";
 import { assessLease } from "../leases.js";
@@ -40,7 +40,7 @@ function verdictPanel(session, age, page) {
     isLate
       ? p(`Its process is frozen, cut off or dead, or it never renews. Without a renewal its locks expire in ${duration(left)}.`)
       : p(`If its process dies, its locks expire within ${duration(session.ttl_ms)}.`),
-    session.hold_count === 0
+    session.hold_count === 0 || !session.holds.every((hold) => hold.keys.every(canChangeKey))
       ? null
       : div({ class: "buttons" }, button({ type: "button", class: isLate ? "danger" : "", onClick: () => page.open(endHolds(session)) }, "End all that it holds by force…")),
   );
