@@ -37,7 +37,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help install demo
 .PHONY: test quick generate format check docs clean
 .PHONY: setup programs gate-programs test-full test-release test-all conformance
-.PHONY: sim torture stories transactions mutants kill live failovers soak
+.PHONY: sim torture stories transactions mutants kill live failovers moves soak
 .PHONY: bench bench-publish bench-harness bench-lost-grants
 .PHONY: packaging wheel lowest newest newest-postgres generated-clients day machines audit
 
@@ -148,6 +148,11 @@ live: $(VENV)/.ready-with-servers ## kill, pause, partition and damage real node
 
 failovers: $(VENV)/.ready-with-servers ## check that holders keep their locks while PostgreSQL, MariaDB and Redis lose writes (ARGS="--seeds 3")
 	$(BIN)/python -m holdfast_jepsen failovers postgresql mariadb redis $(ARGS)
+
+moves: $(VENV)/.ready-with-servers ## move running payments from SQLite through PostgreSQL and a cluster, and kill the command (ARGS="--seeds 1")
+	$(BIN)/python -m holdfast_jepsen moves sqlite postgresql $(ARGS)
+	$(BIN)/python -m holdfast_jepsen moves postgresql cluster $(ARGS)
+	$(BIN)/python -m holdfast_jepsen moves cluster sqlite $(ARGS)
 
 soak: $(VENV)/.ready-to-develop ## run a mixed load with leader kills for 45 minutes; check books, rate, memory and descriptors
 	$(BIN)/python bench/soak.py $(ARGS)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from holdfast.runtime.extras import install_command
-from holdfast_jepsen.cli import failovers
+from holdfast_jepsen.cli import failovers, moves
 from holdfast_jepsen.cli import live as live_command
 from holdfast_jepsen.cli import mutants as mutation
 from holdfast_jepsen.exit_codes import EXIT_CODES
@@ -33,6 +33,7 @@ examples:
   holdfast-jepsen replay 5 --mutant grants-twice --shrink --out out/
   holdfast-jepsen live --nemesis partition,kill,pause --time 60 --nodes 5
   holdfast-jepsen failovers postgresql mariadb redis --seeds 20
+  holdfast-jepsen moves postgresql cluster --seeds 5
   holdfast-jepsen scoreboard answers-before-sync votes-forgotten
   holdfast-jepsen stock --seeds 20
 docs/internals/testing.md explains what is checked and every file that is written.
@@ -112,6 +113,7 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     board.add_argument("names", nargs="*", help="only these mutants")
     live_command.add_to(commands)
     failovers.add_to(commands)
+    moves.add_to(commands)
     mutation.add_to(commands)
     branches.add_to(commands)
     stock = stock_comparison.add_to(commands)
@@ -180,6 +182,7 @@ def _run(options: argparse.Namespace) -> int:
     commands = {
         "live": live_command.run,
         "failovers": failovers.run,
+        "moves": moves.run,
         "branches": branches.run,
         "mutants": mutation.run,
         "stock": stock_comparison.run,

@@ -102,11 +102,17 @@ class _Reliance:
 def find_violations(seen: Observations) -> list[str]:
     """Return a message for each broken promise."""
     violations = [*find_lost_locks(seen), *find_hanging_holders(seen), *find_stuck_keys(seen)]
+    violations += find_conflicting_holds(seen)
     for key, reliances in _list_reliances_by_key(seen).items():
-        violations += _find_overlaps(key, reliances)
-        violations += _find_falling_fences(key, reliances)
         violations += _find_repeated_handlers(key, reliances, seen)
     return violations
+
+
+def find_conflicting_holds(seen: Observations) -> Iterator[str]:
+    """Report the holds of a key that overlap, and those whose fence does not rise."""
+    for key, reliances in _list_reliances_by_key(seen).items():
+        yield from _find_overlaps(key, reliances)
+        yield from _find_falling_fences(key, reliances)
 
 
 def _list_reliances_by_key(seen: Observations) -> dict[str, list[_Reliance]]:

@@ -18,22 +18,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import math
-import os
-import signal
-import sys
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker import lost_grants
-from holdfast_jepsen.checker.lost_grants import Call, Hold, Observations
+from holdfast_jepsen.checker.lost_grants import Call, Observations
 from holdfast_jepsen.live.failovers import plan as plans
 from holdfast_jepsen.live.failovers.deployments import deploy
 from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.processes import poll
+from holdfast_jepsen.live.reported_calls import (
+    LOAD_PER_CORE_MAX,
+    Worker,
+    read_load_per_core,
+    start_worker,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -49,8 +51,6 @@ QUEUEING_SECONDS: Final = 0.3
 """The time for successors to reach the queue. One that needs longer is merely unknown to the replica."""
 OUTAGE_SECONDS_MAX: Final = 4.0
 """The longest failover after which a holder with the default lease must still have time to renew."""
-LOAD_PER_CORE_MAX: Final = 3.0
-"""The load average above which a lost lock proves nothing, because clients may need longer than a lease to reconnect."""
 PAUSE_TIMEOUT_SECONDS: Final = 75.0
 """The longest pause, with time for its detection."""
 HELD_AFTER_PAUSE_SECONDS: Final = 2.0
@@ -83,72 +83,6 @@ class Result:
     def verdict(self) -> str:
         """Return `valid`, `invalid` or `unknown`."""
         return "unknown" if self.doubts else "invalid" if self.violations else "valid"
-
-
-class Worker:
-    """A worker process, and the latest state of each of its calls. All times count from `origin`."""
-
-    def __init__(self, process: asyncio.subprocess.Process, origin: float) -> None:
-        self._process = process
-        self._origin = origin
-        self._killed_at: float | None = None
-        self._calls: dict[int, Call] = {}
-        self._reading = asyncio.create_task(self._read())
-        self.fast_steps = Counter[str]()
-        self.version = ""
-        """The version of the worker's client, once the worker is ready."""
-
-    @property
-    def failure(self) -> int | None:
-        """Return the exit code if the process has ended by itself. A negative one is the number of a signal."""
-        return self._process.returncode if self._killed_at is None else None
-
-    def list_calls(self) -> list[Call]:
-        """Return the calls. A hold that the worker had when it was killed ends at that time."""
-        calls = []
-        for call in self._calls.values():
-            hold, killed_at = call.hold, self._killed_at
-            if hold is not None and killed_at is not None and hold.ended == math.inf:
-                hold = replace(hold, ended=killed_at, trusted_until=killed_at)
-            calls.append(replace(call, hold=hold))
-        return calls
-
-    def send(self, **order: object) -> None:
-        """Send an order, unless the process has ended."""
-        assert self._process.stdin is not None
-        if self._killed_at is None and self.failure is None:
-            self._process.stdin.write(f"{json.dumps(order)}\n".encode())
-
-    async def freeze(self, seconds: float) -> None:
-        """Stop the process for a while."""
-        with contextlib.suppress(ProcessLookupError):  # the run reports a worker that has failed
-            self._process.send_signal(signal.SIGSTOP)
-            await asyncio.sleep(seconds)
-            self._process.send_signal(signal.SIGCONT)
-
-    async def kill(self) -> None:
-        """Kill the process, and read its last reports."""
-        if self._process.returncode is None:
-            self._killed_at = time.monotonic() - self._origin
-            self._process.kill()
-        await self._process.wait()
-        await self._reading
-
-    async def _read(self) -> None:
-        assert self._process.stdout is not None
-        async for line in self._process.stdout:
-            report = json.loads(line)
-            if "version" in report:
-                self.version = report["version"]
-            elif "fast_step" in report:
-                self.fast_steps[report["fast_step"]] += 1
-            else:
-                self._calls[report["number"]] = _parse_call(report["call"])
-
-
-def _parse_call(fields: dict[str, Any]) -> Call:
-    hold = fields.pop("hold")
-    return Call(**fields, hold=None if hold is None else Hold(**hold))
 
 
 class FailoverRun:
@@ -207,22 +141,10 @@ class FailoverRun:
             )
 
     async def _start_worker(self, name: str, settings: WorkerSettings, url: str) -> Worker:
-        arguments = [
-            url,
-            f"--ttl={settings.ttl}",
-            f"--seed={self._plan.seed}",
-            f"--origin={self._origin}",
-        ]
+        arguments = [url, f"--ttl={settings.ttl}", f"--seed={self._plan.seed}"]
         arguments += ["--blocking"] if settings.is_blocking else []
-        environment = dict(os.environ)
-        if self._checkout is not None:
-            environment["PYTHONPATH"] = str(self._checkout / "client")
-        with (self._directory / f"{name}.log").open("wb") as log:
-            process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "holdfast_jepsen.live.failovers.worker", *arguments,
-                stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=log, env=environment,
-            )  # fmt: skip
-        return Worker(process, self._origin)
+        module, log_file = "holdfast_jepsen.live.failovers.worker", self._directory / f"{name}.log"
+        return await start_worker(module, arguments, log_file, self._origin, self._checkout)
 
     async def _take_keys(self, deployment: Deployment) -> None:
         workers = self._workers.values()
@@ -313,8 +235,7 @@ class FailoverRun:
 
     def _reach(self, stage: Stage) -> None:
         self._stages[stage] = self._read_clock()
-        load_per_core = os.getloadavg()[0] / (os.process_cpu_count() or 1)
-        self._load_per_core = max(self._load_per_core, load_per_core)
+        self._load_per_core = max(self._load_per_core, read_load_per_core())
         for worker in self._workers.values():
             worker.send(stage=stage)
         for name, worker in self._workers.items():

@@ -9,31 +9,27 @@ from __future__ import annotations
 import argparse
 import asyncio
 import faulthandler
-import itertools
 import json
 import logging
 import os
 import sys
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
 import holdfast
-from holdfast_jepsen.checker.lost_grants import HANDLERS, PERMITS, Call, Hold
+from holdfast_jepsen.checker.lost_grants import HANDLERS, PERMITS
 from holdfast_jepsen.live.failovers.jobs import Job
+from holdfast_jepsen.live.reported_calls import ReportedCall, report
 from holdfast_jepsen.rng import Rng
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from holdfast_jepsen.live.failovers.jobs import Stage
-
-type Clock = Callable[[], float]
-"""Returns the seconds since the run began."""
+    from holdfast_jepsen.live.reported_calls import Clock
 
 TICK_SECONDS: Final = 0.05
 """The interval at which a holder looks at its grant."""
@@ -42,14 +38,6 @@ THINK_SECONDS: Final = (0.2, 0.8)
 RESEND_FOR_SECONDS: Final = 3_600
 THREADS_MAX: Final = 64
 """The limit of threads, which must exceed a worker's number of jobs."""
-
-_output_lock: Final = threading.Lock()
-_call_numbers: Final = itertools.count()
-
-
-def _report(**message: object) -> None:
-    with _output_lock:
-        print(json.dumps(message), flush=True)
 
 
 def _report_fast_steps() -> None:
@@ -62,7 +50,7 @@ def _report_fast_steps() -> None:
     def run_and_report(step: Callable[..., object], *arguments: object) -> object:
         outcome = step(*arguments)
         if outcome is not None:
-            _report(fast_step=type(outcome).__name__)
+            report(fast_step=type(outcome).__name__)
         return outcome
 
     for name in ("_acquire", "_mark", "_complete"):
@@ -70,55 +58,31 @@ def _report_fast_steps() -> None:
         mock.patch.object(fast_attempts, name, reporting).start()
 
 
-class RecordedCall:
-    """One call of a job, which reports when it begins, when it enters and leaves its block, and when it ends."""
+class RecordedCall(ReportedCall):
+    """One call of a job, which stays in its block until its work is done."""
 
     def __init__(self, job: Job, clock: Clock, is_work_done: Callable[[float], bool]) -> None:
         """`is_work_done` gets the seconds that the call has spent in its block."""
-        self._number = next(_call_numbers)
-        self._clock = clock
+        super().__init__(job.worker, job.kind, job.keys, clock)
         self._is_work_done = is_work_done
-        self._call = Call(job.worker, job.kind, job.keys, asked=self._clock())
-        self._update()
 
     def work(self, grant: holdfast.Grant) -> None:
         """Stay in the block until the work is done, even if the lock is lost."""
-        hold = self._enter(grant)
+        hold = self.enter(grant)
         while not self._is_work_done(self._clock() - hold.begun):
             time.sleep(TICK_SECONDS)
-            hold = self._look_at(grant, hold)
-        self._leave(grant, hold)
+            hold = self.look_at(grant, hold)
+        self.leave(grant, hold)
 
     async def work_async(self, grant: holdfast.Grant) -> None:
         """Stay in the block until the work is done, or until the client cancels the task."""
-        hold = self._enter(grant)
+        hold = self.enter(grant)
         try:
             while not self._is_work_done(self._clock() - hold.begun):
                 await asyncio.sleep(TICK_SECONDS)
-                hold = self._look_at(grant, hold)
+                hold = self.look_at(grant, hold)
         finally:
-            self._leave(grant, hold)
-
-    def end(self, error: str = "") -> None:
-        """Report that the call has returned, or has raised `error`."""
-        self._update(answered=self._clock(), error=error)
-
-    def _enter(self, grant: holdfast.Grant) -> Hold:
-        fenced_keys = () if self._call.kind == "permit" else self._call.keys
-        hold = Hold({key: grant.fence_for(key) for key in fenced_keys}, begun=self._clock())
-        self._update(hold=hold)
-        return replace(hold, trusted_until=hold.begun)
-
-    def _leave(self, grant: holdfast.Grant, hold: Hold) -> None:
-        self._update(hold=replace(self._look_at(grant, hold), ended=self._clock()))
-
-    def _update(self, **changes: Any) -> None:
-        self._call = replace(self._call, **changes)
-        _report(number=self._number, call=asdict(self._call))
-
-    def _look_at(self, grant: holdfast.Grant, hold: Hold) -> Hold:
-        now = self._clock()  # first, because the process may be frozen between the two readings
-        return replace(hold, is_lost=True) if grant.is_lost else replace(hold, trusted_until=now)
+            self.leave(grant, hold)
 
 
 def _build_options(job: Job) -> dict[str, Any]:
@@ -220,7 +184,7 @@ async def _serve(options: argparse.Namespace) -> None:
     connect = holdfast.connect_sync if options.blocking else holdfast.connect
     client = connect(options.url, ttl=options.ttl)  # it connects only at its first call
     reached: set[Stage] = set()
-    _report(version=holdfast.__version__)
+    report(version=holdfast.__version__)
     async with asyncio.TaskGroup() as tasks:
         while line := await asyncio.to_thread(sys.stdin.readline):
             order = json.loads(line)
