@@ -29,6 +29,8 @@ STORES = (
     pytest.param("cluster", marks=NODES),
 )
 ROUNDS = 15
+REFUSAL_SECONDS = 1.0
+"""The timeout of a worker of the previous release that is refused, and retries until then."""
 
 
 @contextlib.asynccontextmanager
@@ -183,6 +185,58 @@ async def test_worker_of_this_tree_waits_and_pays_on_a_node_of_the_previous_leve
         await other("release", "mailer")
         assert await waiting == "sent"
         await check_finished_work_is_not_repeated(worker, other, "o-1")
+
+
+@pytest.mark.parametrize("creator", ["previous"])
+@pytest.mark.parametrize(
+    "store",
+    [
+        *STORES[:2],
+        *(
+            pytest.param(each, marks=[pytest.mark.needs(f"{each}_server"), pytest.mark.release])
+            for each in ("mysql", "mariadb")
+        ),
+    ],
+)
+async def test_sealed_sql_store_grants_nothing_to_workers_of_the_previous_release(
+    store, workers, checkout, address
+):
+    previous, current = workers
+    target = "postgresql://db/100%-new"
+    paid = await previous("deliver", ["paid"])
+    periods = await previous("list_periods")
+    calls = [["acquire", kind, kind] for kind in ("exclusive", "shared", "permit")]
+    calls += [["deliver", [order], 0] for order in ("paid", "new")]
+
+    async def is_told_of_the_target(worker):
+        errors = await worker("describe_failures", *calls)
+        assert None not in errors
+        return all(target in each for each in errors)  # a slow try may only have timed out
+
+    waiting = asyncio.ensure_future(
+        previous("describe_failures", ["acquire", "exclusive", "start/current", PATIENCE_SECONDS])
+    )
+    await until(lambda: current("count_waiters", "start/current"))
+
+    async with run_worker("forgotten", checkout, address) as forgotten:
+        await forgotten("connect", address, REFUSAL_SECONDS)
+        await until(
+            lambda: forgotten("describe_failures", ["deliver", ["paid"]]), lambda it: not any(it)
+        )
+
+        assert await current("seal", target) is None
+
+        assert target in (await waiting)[0]
+        await until(lambda: is_told_of_the_target(forgotten))
+        await forgotten("close")
+        await forgotten("connect", address, REFUSAL_SECONDS)  # as after a restart
+        await until(lambda: is_told_of_the_target(forgotten))
+    await previous("release", "start/previous")
+    await current("unseal")
+    assert await previous("acquire", "exclusive", "start/previous")
+    assert await previous("deliver", ["paid"]) == {"results": paid["results"], "effects": []}
+    assert len((await previous("deliver", ["new"]))["effects"]) == 3
+    assert await previous("list_periods") == periods
 
 
 async def hand_over(holder, waiter, kind, key):

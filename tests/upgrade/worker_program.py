@@ -28,9 +28,9 @@ class Worker:
     def __init__(self, name):
         self._name = name
 
-    async def connect(self, address):
+    async def connect(self, address, timeout=PATIENCE_SECONDS):  # noqa: ASYNC109 - a setting
         """Begin with a new client, and return where Holdfast was imported from."""
-        self._client = holdfast.connect(address, ttl=PATIENCE_SECONDS, timeout=PATIENCE_SECONDS)
+        self._client = holdfast.connect(address, ttl=PATIENCE_SECONDS, timeout=timeout)
         self._holds = {}
         return holdfast.__file__
 
@@ -51,6 +51,23 @@ class Worker:
             return None
         self._holds[key] = lock
         return grant.token
+
+    async def describe_failures(self, *calls):
+        """Call other methods at the same time. Return the text of each one's error, or None if it succeeds."""
+
+        async def describe(method, *arguments):
+            try:
+                await getattr(self, method)(*arguments)
+            except holdfast.HoldfastError as error:
+                return str(error)
+            return None
+
+        return await asyncio.gather(*(describe(*each) for each in calls))
+
+    async def unseal(self):
+        move = await self._client.read_move()
+        called_off = holdfast.MoveState(move.id, "called_off", move.other, self._name)
+        await self._client.change_move(move, called_off)
 
     async def release(self, key):
         await self._holds.pop(key).release()
@@ -110,11 +127,11 @@ class Worker:
         except holdfast.Refused as refusal:
             return type(refusal).__name__
 
-    async def deliver(self, orders):
+    async def deliver(self, orders, wait=PATIENCE_SECONDS):
         """Give each order to a `once` handler and to a `payment` handler. Return their results, and the effects that they had."""
         effects = []
 
-        @self._client.once("receipts/{order}", wait=PATIENCE_SECONDS)
+        @self._client.once("receipts/{order}", wait=wait)
         async def print_receipt(order: str, amount: Decimal) -> Receipt:
             effects.append(f"printed {order}")
             return Receipt(self._name, amount)
@@ -125,7 +142,7 @@ class Worker:
         async def book(order: str, amount: Decimal, outcome):
             effects.append(f"booked {order}")
 
-        options = {"find": find, "book": book, "resend_for": 3_600, "wait": PATIENCE_SECONDS}
+        options = {"find": find, "book": book, "resend_for": 3_600, "wait": wait}
 
         @self._client.payment("payments/{order}", **options)
         async def collect(order: str, amount: Decimal):

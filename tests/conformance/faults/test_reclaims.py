@@ -160,6 +160,39 @@ async def test_holders_keep_their_tokens_and_later_tokens_are_higher(
             assert later.token > grants["permit"].token
 
 
+class TestSealedStore:
+    STORES = SQL_STORES
+
+    @pytest.mark.parametrize("has_waited", [False, True])
+    async def test_holders_put_their_holds_back_and_others_are_refused_at_once(
+        self, outage, new_worker, address, key, has_waited
+    ):
+        worker, operator = new_worker(), new_worker()
+        async with operator.lock(key):
+            acquiring = asyncio.ensure_future(worker.lock(key, wait=600).acquire())
+            await until(lambda: operator.read_lock(key), lambda it: it.queue_length == 1)
+            while_waiting = copy_store(address) if has_waited else None
+        grants = [await acquiring]
+        go_back = while_waiting or copy_store(address)
+        grants += [
+            await create(worker, f"{key}/{name}").acquire() for name, create in KINDS.items()
+        ]
+        go_back()
+        await operator.change_move(None, holdfast.MoveState("m1", "leaving", "elsewhere", "olga"))
+
+        await renew(grants[0])
+
+        for grant in grants:
+            assert (grant.is_lost, await outage.list_tokens(grant.keys[0])) == (
+                False,
+                [grant.token],
+            )
+        assert await outage.read_pause()
+        for client in (worker, new_worker()):
+            with pytest.raises(holdfast.Sealed):
+                await client.acquire_lock(f"{key}/free")
+
+
 async def test_caller_in_the_pause_gets_an_error_with_the_cause_and_never_false(
     outage, new_worker, key, caplog
 ):

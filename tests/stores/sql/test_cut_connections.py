@@ -196,6 +196,31 @@ def test_another_worker_gets_through_wherever_the_creation_of_the_tables_is_cut(
     assert cut_at_every_point(postgres_address, run_victim, run_successor, at_once=3) >= 20
 
 
+@pytest.mark.release
+@pytest.mark.timeout(900)  # it takes minutes, because a seal stops every key of the store
+def test_another_operator_gets_through_wherever_a_seal_is_cut(address):
+    def change_stage(hf, stage):
+        new = holdfast.MoveState("m1", stage, "elsewhere", "on-call")
+        block_until(lambda: hf.change_move(hf.read_move(), new) == new)
+
+    def run_victim(relay, _key):
+        with holdfast.connect_sync(relay.url, ttl=TTL) as hf:
+            change_stage(hf, "called_off")
+            with relay.counting():
+                change_stage(hf, "leaving")
+                change_stage(hf, "called_off")
+
+    def run_successor(key):
+        with holdfast.connect_sync(address, timeout=PATIENCE) as hf:
+            change_stage(hf, "leaving")
+            with pytest.raises(holdfast.Sealed):
+                lock_one_key(hf, key)
+            change_stage(hf, "called_off")
+            lock_one_key(hf, key)
+
+    assert cut_at_every_point(address, run_victim, run_successor, at_once=1) >= 10
+
+
 def open_database(url):
     return contextlib.closing(Database(parse_store_address(url)))
 

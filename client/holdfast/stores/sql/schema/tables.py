@@ -99,7 +99,7 @@ requests = sa.Table(
 """The table of acquire outcomes, for answering retries.
 
 `state` is `waiting`, `granted` (even if released since), `done` or `refused`. A null `fingerprint` means that the request was
-cancelled before it arrived.
+cancelled before it arrived, or refused by a seal.
 """
 
 queue = sa.Table(
