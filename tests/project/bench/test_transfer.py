@@ -1,7 +1,8 @@
-"""Tests of the export and import benchmark."""
+"""Tests of the benchmark of a move."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -16,8 +17,9 @@ async def test_transfer_benchmark_moves_its_records_and_reports_time_and_memory(
     monkeypatch.syspath_prepend(str(BENCH))
     import transfer
 
-    await transfer.measure(200, ["sqlite"], tmp_path)
-    *steps, summary = capsys.readouterr().out.splitlines()
-    assert [each.split()[1] for each in steps] == ["import", "repeat", "export"]
-    assert summary.startswith("moved 200 records: ")
-    assert 10 < int(summary.split()[-2]) < 200
+    await transfer.measure(200, ["sqlite", "sqlite"], tmp_path)
+    filled, moved = capsys.readouterr().out.splitlines()
+    assert filled.startswith("filled sqlite with 200 records")
+    wait, seconds, _, peak_mib = map(float, re.findall(r"[\d.]+", moved))
+    assert 0 < wait < seconds
+    assert 10 < peak_mib < 200
