@@ -200,7 +200,7 @@ def test_show_prints_holder_and_waiters_in_order(monkeypatch: pytest.MonkeyPatch
     with_client(monkeypatch, read_lock=lock_info("pay/1"))
     output = " ".join(invoke("show", "pay/1").output.split())
     assert "held with token 17 by web-3 (session ab12), for another 4.2 s" in output
-    assert "1. waits: session cd34, for another 2.0 s, together with other" in output
+    assert "1. waits: session cd34, together with other" in output
     assert "and 4 more" in output
     with_client(monkeypatch, read_lock=lock_info("pay/1", held=False))
     assert "nobody holds it" in invoke("show", "pay/1").output

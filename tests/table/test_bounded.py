@@ -102,8 +102,8 @@ def test_a_force_release_is_confined_to_the_prefixes_that_it_names() -> None:
     assert refused(table.ask(within)[0]).code == "forbidden"
     assert table.machine.counts() == before
     wider = ForceReleaseWithin("pay/1", 1, "r", "o", ("pay/", "payroll/"))
-    assert table.ask(wider) == [ForceReleased((2, 1), 3)]
-    assert table.ask(ForceRelease("pay/1", 1, "r", "o")) == [ForceReleased((1,), 3)]
+    assert table.ask(wider) == [ForceReleased((2, 1), 3, ("payroll/9",))]
+    assert table.ask(ForceRelease("pay/1", 1, "r", "o")) == [ForceReleased((1,), 3, is_repeat=True)]
 
 
 def test_prefix_confined_force_release_is_refused_at_older_format_level() -> None:

@@ -47,6 +47,7 @@ from holdfast.table.operations import (
     Complete,
     Entry,
     ForceRelease,
+    ForceReleaseWithin,
     ImportRecords,
     Malformed,
     MarkAttempt,
@@ -123,7 +124,10 @@ def read_operation(words: list[str]) -> Operation:
             return Checkpoint(plain[0], int(named["token"]), named["value"], number)
         case "force":
             token = int(named["token"]) if "token" in named else None
-            return ForceRelease(plain[0], token, named["why"], named["by"])
+            force = plain[0], token, named["why"], named["by"]
+            if "alone" in plain:
+                return ForceReleaseWithin(*force, ("",), alone=True)
+            return ForceRelease(*force)
         case "resolve" if "result" in named:
             done = named["result"], int(named["retain"])
             return ResolveDone(plain[0], int(named["token"]), named["why"], named["by"], *done)
@@ -224,7 +228,8 @@ def write_outcome(outcome: TableOutcome) -> str:
     if getattr(outcome, "mode", "exclusive") == "exclusive":
         hidden.add("fence")
     fields = asdict(outcome)
-    hidden |= {name for name in ("checkpoints", "limit", "forced") if not fields.get(name)}
+    optional = ("checkpoints", "limit", "forced", "other_keys", "is_repeat")
+    hidden |= {name for name in optional if not fields.get(name)}
     hidden |= {"cluster_id"}
     if fields.get("format_level") == wire.UNSTATED_FORMAT_LEVEL:
         hidden.add("format_level")

@@ -52,10 +52,10 @@ class BlockingClusterCalls(ABC):
         return thread.run_coroutine(thread.client.reports())
 
     @share_docstring(ClusterCalls.read_lock)
-    def read_lock(self, key: str) -> LockInfo:
+    def read_lock(self, key: str, *, holders_after: int | None = None) -> LockInfo:
         """Read the state of one lock linearizably."""
         thread = self._ensure_loop_thread()
-        return thread.run_coroutine(thread.client.read_lock(key))
+        return thread.run_coroutine(thread.client.read_lock(key, holders_after=holders_after))
 
     @share_docstring(ClusterCalls.is_locked)
     def is_locked(self, key: str) -> bool:

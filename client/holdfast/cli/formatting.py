@@ -11,7 +11,12 @@ import msgspec
 import holdfast
 from holdfast import wire
 from holdfast.cli.endings import describe_ending, format_resolve_command
-from holdfast.payments.description import describe_payment, describe_result, summarize_payment
+from holdfast.payments.description import (
+    describe_payment,
+    describe_result,
+    name_decision,
+    summarize_payment,
+)
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import LockState
 from holdfast.runtime.durations import format_duration
@@ -56,7 +61,7 @@ def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
             yield f"  booked: {payment.booked}"
             yield f"  next step: {payment.next_step}"
         yield from format_doubt_details(lock.closed)
-    elif not lock.holders:
+    elif not count_holders(lock):
         yield f"{lock.key}: nobody holds it"
     for holder in lock.holders:
         name = format_owner(holder.owner, holder.session_ref, holder.context)
@@ -68,7 +73,7 @@ def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
         together = f", together with {', '.join(also)}" if also else ""
         name = format_owner(waiter.owner, waiter.session_ref, waiter.context)
         kind = format_mode(waiter.mode, waiter.limit)
-        yield f"  {place}. waits: {kind}{name}, for another {waiter.remaining_wait:.1f} s{together}"
+        yield f"  {place}. waits: {kind}{name}{together}"
     more = lock.queue_length - len(lock.waiters)
     if more > 0:
         yield f"  and {more} more"
@@ -236,8 +241,7 @@ def format_import(record: holdfast.Record) -> str:
 
 def _describe_resolution(record: holdfast.Record) -> str:
     if record.marked_done:
-        error = wire.read_error_name(record.result_after or "")
-        return {None: "marked done", "Reversed": "marked reversed"}.get(error, "marked declined")
+        return f"marked {name_decision(record.result_after or '')}"
     new_idempotency_key = record.context == wire.CONTEXT_NEW_IDEMPOTENCY_KEY
     return "reopened with a new idempotency key" if new_idempotency_key else "reopened"
 

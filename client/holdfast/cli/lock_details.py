@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
 
 import holdfast
@@ -10,13 +11,23 @@ from holdfast.cli.layout import print_wrapped
 from holdfast.cli.output import print_notice
 
 
-def print_lock_details(lock: holdfast.LockInfo, lines: Iterable[str]) -> None:
-    """Print lines about `lock`, and a notice if the store has not named all its holders."""
+def print_lock_details(
+    lock: holdfast.LockInfo, lines: Iterable[str], after: int | None = None
+) -> None:
+    """Print lines about `lock`, and a notice if the store has not named all its holders. They follow the token `after`."""
     whole = set(filter(None, _list_copied_values(lock)))
     for line in lines:
         print_wrapped(line, whole=whole)
-    if (count := count_holders(lock)) > len(lock.holders):
-        print_notice(f"the key has {count:,} holders; the oldest {len(lock.holders):,} are shown")
+    count, shown = count_holders(lock), len(lock.holders)
+    if count == shown:
+        return
+    which = f"the oldest {shown:,}" if not after else f"{shown:,} after token {after}"
+    print_notice(f"the key has {count:,} holders; {which} are shown")
+    if lock.holders:
+        last = lock.holders[-1].token
+        print_notice(
+            f"for later holders, run: holdfast show {shlex.quote(lock.key)} --after {last}"
+        )
 
 
 def _list_copied_values(lock: holdfast.LockInfo) -> Iterator[str | None]:

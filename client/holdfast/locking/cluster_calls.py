@@ -160,11 +160,12 @@ class ClusterCalls:
         endpoints = self._settings.endpoints
         return dict(zip(endpoints, await asyncio.gather(*map(query, endpoints)), strict=True))
 
-    async def read_lock(self, key: str) -> LockInfo:
+    async def read_lock(self, key: str, *, holders_after: int | None = None) -> LockInfo:
         """Read the state of one lock linearizably.
 
         Args:
             key: The key to read.
+            holders_after: A token. A response lists only the oldest 100 holders; pass the last one's token to get the next.
 
         Returns:
             The holders and waiters of the key.
@@ -174,7 +175,8 @@ class ClusterCalls:
             Unreachable: No node responded in time.
         """
         check_stored_key(key)
-        return parse_lock_info(await self._send_read_request(bodies.ReadLocksBody(key)))
+        request = bodies.ReadLocksBody(key, holders_after=holders_after)
+        return parse_lock_info(await self._send_read_request(request))
 
     async def is_locked(self, key: str) -> bool:
         """Return whether anybody holds a key, for display and diagnosis.
@@ -520,7 +522,12 @@ class ClusterCalls:
             ended += answers[-1].released
         if not_held is not None and not ended:
             raise not_held
-        return Forced(tuple(ended), max(answer.floor for answer in answers))
+        return Forced(
+            tuple(ended),
+            max(answer.floor for answer in answers),
+            tuple(sorted({key for answer in answers for key in answer.other_keys})),
+            all(answer.is_repeat for answer in answers),
+        )
 
     async def resolve(
         self,

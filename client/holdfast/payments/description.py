@@ -127,6 +127,13 @@ def describe_result(result: str) -> PaymentView | None:
         return None
 
 
+def name_decision(result: str | None) -> str:
+    """Return what an operator has decided by resolving a key with `result`: not done, done, declined or reversed."""
+    if result is None:
+        return "not done"
+    return {None: "done", "Reversed": "reversed"}.get(wire.read_error_name(result), "declined")
+
+
 def add_payment(view: ClosedKeyView) -> ClosedKeyView:
     """Return the response form of a closed key with the description of its payment, if it has one."""
     payment = describe_payment(view)

@@ -204,7 +204,9 @@ class ForceReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     reason: wire.Reason
     operator: wire.Operator
     token: wire.Token | None = None
-    """The token of the one hold to end. If absent, all holds of the key end."""
+    """The token of the hold to end. All readers of a shared lock end with it. If absent, all holds of the key end."""
+    alone: bool = False
+    """With `token`: the other readers keep their holds. If there are any, `floor` is their fence, so it excludes nobody."""
 
 
 class ResolveClosedKeyBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -307,13 +309,15 @@ class RemoveMemberBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class ReadLocksBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The request body for reading locks, with the parameters of GET /v1/locks. `key` cannot be combined with another field."""
+    """The request body for reading locks, with the parameters of GET /v1/locks. `key` excludes the fields of a listing."""
 
     key: wire.Key | None = None
     prefix: wire.Prefix | None = None
     limit: _PageSize | None = None
     """The page size; 100 if absent."""
     after: wire.Key | None = None
+    holders_after: wire.Count | None = None
+    """With `key`: list the holders whose tokens are above this, with their `ttl_ms` and `other_keys`. Begin with 0."""
 
 
 class TopLocksBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

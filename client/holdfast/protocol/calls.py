@@ -122,7 +122,7 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
             bodies.ForceReleaseBody,
             _adapt_body_only_builder(operations.parse_force_release_request),
             outcomes.ForceReleased,
-            lambda outcome: views.ForceReleasedView(list(outcome.tokens), outcome.floor),
+            views.build_force_released_view,
         ),
         WriteCallDefinition(
             bodies.ResolveClosedKeyBody,

@@ -29,6 +29,7 @@ class SingleLockQuery:
     """A validated request for the state of one key."""
 
     key: str
+    holders_after: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,11 +296,13 @@ def validate_stale_write_report(body: bodies.StaleWriteReportBody) -> bodies.Sta
 def parse_force_release_request(body: bodies.ForceReleaseBody) -> operations.ForceRelease:
     """Build a validated `ForceRelease` from a request body."""
     token = None if body.token is None else fields.validate_token(body.token)
-    return operations.ForceRelease(
-        fields.validate_key("key", body.key),
-        token,
-        *_validate_reason_and_operator(body.reason, body.operator),
-    )
+    key = fields.validate_key("key", body.key)
+    reason, operator = _validate_reason_and_operator(body.reason, body.operator)
+    if not body.alone:
+        return operations.ForceRelease(key, token, reason, operator)
+    if token is None:
+        raise bad_request("alone", "needs token")
+    return operations.ForceReleaseWithin(key, token, reason, operator, ("",), alone=True)
 
 
 def parse_resolve_request(
@@ -350,11 +353,16 @@ def parse_read_locks_request(
     body: bodies.ReadLocksBody, limit_max: int
 ) -> SingleLockQuery | LockPageQuery:
     """Validate a request for one lock or a page of locks."""
+    holders_after = body.holders_after
+    if holders_after is not None:
+        fields.validate_range("holders_after", holders_after, 0, wire.INTEGER_MAX)
+        if body.key is None:
+            raise bad_request("holders_after", "needs key")
     if body.key is not None:
         for name in ("prefix", "limit", "after"):
             if getattr(body, name) is not None:
                 raise bad_request(name, "cannot be combined with key")
-        return SingleLockQuery(fields.validate_key("key", body.key))
+        return SingleLockQuery(fields.validate_key("key", body.key), holders_after)
     prefix = fields.validate_prefix(body.prefix)
     after = None if body.after is None else fields.validate_key("after", body.after)
     return LockPageQuery(prefix, after, fields.validate_page_size(body.limit, limit_max))

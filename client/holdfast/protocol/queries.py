@@ -17,7 +17,9 @@ QUERY_FIELDS_MAX: Final = 8
 
 NO_PARAMETERS: Final[frozenset[str]] = frozenset()
 CONSISTENCY_PARAMETERS: Final = frozenset({"consistency"})
-LOCKS_PARAMETERS: Final = frozenset({"key", "prefix", "limit", "after", "consistency"})
+LOCKS_PARAMETERS: Final = frozenset(
+    {"key", "prefix", "limit", "after", "holders_after", "consistency"}
+)
 CHECK_PARAMETERS: Final = frozenset({"key", "token", "consistency"})
 CLUSTER_PARAMETERS: Final = frozenset({"state_hash"})
 EXPLAIN_PARAMETERS: Final = frozenset({"key", "consistency"})
@@ -99,6 +101,7 @@ def parse_locks_query(values: dict[str, str]) -> bodies.ReadLocksBody:
         values.get("prefix"),
         parse_optional_integer(values, "limit"),
         values.get("after"),
+        parse_optional_integer(values, "holders_after"),
     )
 
 

@@ -134,10 +134,14 @@ class Forced:
     Attributes:
         tokens: The tokens of the holds that were ended.
         floor: A fencing token above `tokens` and below all future grants. Give it to the resource to fence out the old holders.
+        other_keys: The further keys of those holds, which have lost them too. Empty for a repeat.
+        is_repeat: Whether an earlier request had ended the hold. That may be a try of this call whose response was lost.
     """
 
     tokens: tuple[int, ...]
     floor: int
+    other_keys: tuple[str, ...] = field(default=(), compare=False)
+    is_repeat: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,7 +73,7 @@ class Waiter:
         owner: The owner name that the client gave.
         keys: All keys of the request.
         mode: `exclusive` or `shared`.
-        remaining_wait: Seconds until the request times out.
+        remaining_wait: Seconds until the request times out. Its client renews it, so the caller may wait longer.
         limit: The number of permits, for a semaphore.
         context: The note that the lock option `context` describes, if any, and the name of the waiting task or thread.
         waited: Seconds since the request was queued, or 0.0 if unknown, as for `Holder.held`.

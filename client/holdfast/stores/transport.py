@@ -45,6 +45,7 @@ from holdfast.table.operations import (
     CloseSession,
     Complete,
     ForceRelease,
+    ForceReleaseWithin,
     ImportRecords,
     MarkAttempt,
     OpenSession,
@@ -166,8 +167,8 @@ class Store(ABC):
         """End the hold that an operator names, and issue a floor. A retry gets the original floor."""
 
     @abstractmethod
-    async def read_lock(self, key: str) -> LockState:
-        """Return the holders and waiters of one key."""
+    async def read_lock(self, key: str, holders_after: int | None = None) -> LockState:
+        """Return the holders and waiters of one key. `holders_after` is as in `ReadLocksBody`."""
 
     @abstractmethod
     async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
@@ -330,6 +331,8 @@ class StoreTransport:
                 return outcomes.Closed(tuple(await store.close_session(session)))
             case Acquire():
                 return await self._acquire(operation)
+            case ForceReleaseWithin():
+                self._raise_unsupported("cannot end one reader alone")
             case ForceRelease():
                 return await self._force_release(operation)
             case Release(_, token):
@@ -353,9 +356,10 @@ class StoreTransport:
         """Force a release, and log it, because these stores have no history."""
         forced = await self._store.force_release(operation)
         log.warning(
-            "%r forced the release of %r (tokens %s, floor %d): %r",
+            "%r %s of %s (tokens %s, floor %d): %r",
             operation.operator,
-            operation.key,
+            "repeated the forced release" if forced.is_repeat else "forced the release",
+            ", ".join(map(repr, (operation.key, *forced.other_keys))),
             ", ".join(map(str, forced.tokens)),
             forced.floor,
             operation.reason,
@@ -370,7 +374,7 @@ class StoreTransport:
     async def _read_locks(self, body: bodies.ReadLocksBody) -> LockState | LockPage:
         read = operations.parse_read_locks_request(body, wire.LIST_LIMIT_MAX)
         if isinstance(read, operations.SingleLockQuery):
-            return await self._store.read_lock(read.key)
+            return await self._store.read_lock(read.key, read.holders_after)
         found = await self._store.list_locks(read.prefix, read.after, read.limit + 1)
         page = found[: read.limit]
         return LockPage(page, page[-1].key if len(found) > read.limit else None)

@@ -249,10 +249,11 @@ class ForceReleaseWithin(ForceRelease, tag=14, frozen=True):
     """A force-release by an operator who is authorized only for keys under `prefixes`.
 
     Nothing is released if a hold has any other key. The prefixes are in the log because a hold may begin between an
-    authorization check and the release.
+    authorization check and the release. With `alone`, the reader `token` ends without the other readers of the key.
     """
 
     prefixes: tuple[str, ...]
+    alone: bool = False
 
 
 class Resolve(_ArrayEncodedStruct, tag=13, frozen=True):

@@ -96,6 +96,14 @@ class Holder(ImmutableRecord, frozen=True, gc=False):
     """Milliseconds of cluster time since the grant."""
 
 
+class DetailedHolder(ImmutableRecord, frozen=True, gc=False):
+    """A holder with all its keys and the length of its lease. Stored refusals contain a `Holder`, so that has neither."""
+
+    holder: Holder
+    keys: tuple[str, ...]
+    ttl_ms: int
+
+
 class WaiterView(ImmutableRecord, frozen=True, gc=False):
     """A read-only view of a queued acquire request."""
 
@@ -225,10 +233,15 @@ class Marked(ImmutableRecord, frozen=True, gc=False):
 
 
 class ForceReleased(ImmutableRecord, frozen=True, gc=False):
-    """The outcome of a force-release. `floor` is a fencing token above all ended holds and below all future grants."""
+    """The outcome of a force-release. `floor` is a fencing token above all ended holds and below all future grants.
+
+    `other_keys` are the further keys of those holds, sorted. With `is_repeat`, an earlier request has ended the hold.
+    """
 
     tokens: tuple[int, ...]
     floor: int
+    other_keys: tuple[str, ...] = ()
+    is_repeat: bool = False
 
 
 class Resolved(ImmutableRecord, frozen=True, gc=False):

@@ -135,17 +135,22 @@ def list_holders(
                 more += len(holds) - number
                 break
             if hold.token not in found:
-                found[hold.token] = Holder(
-                    hold.token,
-                    hold.session,
-                    hold.owner,
-                    hold.terms.mode,
-                    read_visible_lease(state, hold)[1],
-                    hold.terms.limit,
-                    hold.context,
-                    state.cluster_time_ms - hold.granted_ms,
-                )
+                found[hold.token] = describe_holder(state, hold)
     return tuple(found.values()), more
+
+
+def describe_holder(state: State, hold: Hold) -> Holder:
+    """Return the view of a visible hold."""
+    return Holder(
+        hold.token,
+        hold.session,
+        hold.owner,
+        hold.terms.mode,
+        read_visible_lease(state, hold)[1],
+        hold.terms.limit,
+        hold.context,
+        state.cluster_time_ms - hold.granted_ms,
+    )
 
 
 def remaining_lease_ms(state: State, session: Session) -> int:

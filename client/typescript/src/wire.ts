@@ -24,6 +24,7 @@ export interface Holder {
   remaining_ms: number;
   redis?: boolean;
   ttl_ms?: number;
+  other_keys?: Array<string>;
 }
 
 export interface Waiter {

@@ -311,8 +311,8 @@ paths:
       summary: End the holds of a key by force.
       description: |
         The holds end as `forced`, and their clients find out at the next renewal. `floor` is a new token above those of the ended holds and
-        below every later one. Pass it to the protected resource to reject their writes at once. With `token`, only that hold ends and a
-        retry returns the same floor.
+        below every later one. Pass it to the protected resource to reject their writes at once. With `token`, no later holder is
+        affected, and a retry returns the same floor. Readers share one fence, so they end together, unless `alone` is set.
       requestBody: {$ref: "#/components/requestBodies/ForceRelease"}
       responses:
         "200":
@@ -443,6 +443,7 @@ paths:
         - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
         - {name: limit, in: query, required: false, description: The size of a page; 100 by default., schema: {type: integer, format: int64, minimum: 1, maximum: 1000}}
         - {name: after, in: query, required: false, schema: {$ref: "#/components/schemas/Key"}}
+        - {name: holders_after, in: query, required: false, description: "With `key`: list the holders whose tokens are above this, with their `ttl_ms` and `other_keys`.", schema: {$ref: "#/components/schemas/Count"}}
         - {$ref: "#/components/parameters/consistency"}
       responses:
         "200": {$ref: "#/components/responses/Locks"}
@@ -1822,7 +1823,8 @@ components:
         key: {$ref: '#/components/schemas/Key'}
         reason: {$ref: '#/components/schemas/Reason'}
         operator: {$ref: '#/components/schemas/Operator'}
-        token: {$ref: '#/components/schemas/OptionalToken', description: 'The token of the one hold to end. If absent, all holds of the key end.'}
+        token: {$ref: '#/components/schemas/OptionalToken', description: 'The token of the hold to end. All readers of a shared lock end with it. If absent, all holds of the key end.'}
+        alone: {type: [boolean, 'null'], description: 'With `token`: the other readers keep their holds. If there are any, `floor` is their fence, so it excludes nobody.'}
     ResolveRequest:
       description: The request body for reopening a closed key or marking it as done.
       type: object
@@ -2000,7 +2002,7 @@ components:
       required: [node]
       properties: {node: {$ref: '#/components/schemas/NodeName'}}
     ReadRequest:
-      description: The request body for reading locks, with the parameters of GET /v1/locks. `key` cannot be combined with another field.
+      description: The request body for reading locks, with the parameters of GET /v1/locks. `key` excludes the fields of a listing.
       type: object
       additionalProperties: false
       properties:
@@ -2008,6 +2010,7 @@ components:
         prefix: {$ref: '#/components/schemas/OptionalPrefix'}
         limit: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
         after: {$ref: '#/components/schemas/OptionalKey'}
+        holders_after: {$ref: '#/components/schemas/OptionalCount', description: 'With `key`: list the holders whose tokens are above this, with their `ttl_ms` and `other_keys`. Begin with 0.'}
       if: {type: object}
       then:
         anyOf:
@@ -2240,6 +2243,8 @@ components:
       properties:
         released: {type: array, items: {$ref: '#/components/schemas/Token'}, minItems: 1}
         floor: {$ref: '#/components/schemas/Token'}
+        other_keys: {type: array, items: {$ref: '#/components/schemas/Key'}, description: 'The further keys of the ended holds, which have lost them too. Absent if there are none, and in a repeat.'}
+        is_repeat: {type: boolean, x-extensible-enum: [true], description: 'Only if an earlier request has ended the hold, so that this one has changed nothing.'}
     Noted:
       description: The response to a report of a write with a stale fencing token.
       type: object
@@ -2327,7 +2332,8 @@ components:
         held_ms: {$ref: '#/components/schemas/Milliseconds'}
         remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
         redis: {type: boolean, x-extensible-enum: [true], description: 'Present for a key of the Redis port, whose `session_ref` names no session.'}
-        ttl_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The length of the lease, in a read of a SQL or Redis store.'}
+        ttl_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The length of the lease, in a read with `holders_after`, and in every read of a SQL or Redis store.'}
+        other_keys: {type: array, items: {$ref: '#/components/schemas/Key'}, description: 'The further keys of the hold, which end with it, in a read with `holders_after`. Absent if there are none.'}
     Waiter:
       description: A waiting acquire request in an API response.
       type: object
@@ -2341,7 +2347,7 @@ components:
         mode: {type: string, x-extensible-enum: [exclusive, shared]}
         limit: {oneOf: [{$ref: '#/components/schemas/Permits'}, {type: 'null'}]}
         waited_ms: {$ref: '#/components/schemas/Milliseconds'}
-        remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds'}
+        remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds', description: 'What remains of this request''s `wait_ms`. Its client may renew the request, and so wait longer.'}
     Lock:
       description: The state of one key in an API response.
       type: object
@@ -2592,7 +2598,7 @@ components:
         mode: {type: string, x-extensible-enum: [exclusive, shared]}
         limit: {oneOf: [{$ref: '#/components/schemas/Permits'}, {type: 'null'}]}
         waited_ms: {$ref: '#/components/schemas/Milliseconds'}
-        remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds'}
+        remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds', description: 'What remains of this request''s `wait_ms`. Its client may renew the request, and so wait longer.'}
         waits_for: {type: array, items: {$ref: '#/components/schemas/Blocker'}, maxItems: 100}
     Durations:
       description: The lower median and the maximum of a set of durations, in milliseconds.
@@ -2740,6 +2746,7 @@ components:
               holder_count: {$ref: '#/components/schemas/Count'}
               queue_length: {$ref: '#/components/schemas/Count'}
               waited_ms: {oneOf: [{$ref: '#/components/schemas/Milliseconds'}, {type: 'null'}], description: How long the first waiter has waited.}
+              quietest: {$ref: '#/components/schemas/HolderLease', description: 'Of several holders, the one with the smallest part of its lease left. Only the oldest 1,000 are compared.'}
         late_writes: {$ref: '#/components/schemas/LateWrites', description: Rejected writes for keys under the prefix.}
         consistency: {$ref: '#/components/schemas/Local'}
         age_ms: {$ref: '#/components/schemas/Age'}
@@ -2789,13 +2796,14 @@ components:
                   description: A lock held by a session, as shown in a session listing.
                   type: object
                   additionalProperties: true
-                  required: [token, keys, mode, context, held_ms]
+                  required: [token, keys, mode, context, held_ms, limit]
                   properties:
                     token: {$ref: '#/components/schemas/Token'}
                     keys: {type: array, items: {$ref: '#/components/schemas/Key'}}
                     mode: {type: string, x-extensible-enum: [exclusive, shared]}
                     context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
                     held_ms: {$ref: '#/components/schemas/Milliseconds'}
+                    limit: {oneOf: [{$ref: '#/components/schemas/Permits'}, {type: 'null'}], description: 'The number of permits, for a semaphore.'}
                 maxItems: 100
                 description: The oldest holds. `hold_count` is the total.
               hold_count: {$ref: '#/components/schemas/Count'}

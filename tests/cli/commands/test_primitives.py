@@ -208,7 +208,7 @@ def test_show_prints_lock_mode_holders_waiters_saved_progress_and_previous_holde
 ) -> None:
     shown = run("show", "k").stdout
     assert "held as one of 2 with token 9 by anna (session aa, task 1)" in shown
-    assert "waits: bert (session bb, task 4), for another 3.0 s, together with j" in shown
+    assert "waits: bert (session bb, task 4), together with j" in shown
     assert "and 1 more" in shown
     assert "checkpoint of token 5: psp_called" in shown
     assert "before: token 5, forced, floor 6" in shown

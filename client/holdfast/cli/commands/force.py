@@ -27,7 +27,7 @@ TOKENS_SHOWN_MAX: Final = 5
 @click.option(
     "--token",
     type=click.IntRange(1),
-    help="Release only the hold with this token (default: the current hold).",
+    help="Release KEY only if this token holds it. All readers of a shared lock end together.",
 )
 @click.option(
     "--ledger",
@@ -47,10 +47,12 @@ def force(
 ) -> None:
     """Forcibly release KEY and grant it to the next waiter.
 
+    A hold of several keys loses all of them, and the command names them.
+
     The old holder may keep working until its next lease renewal, and only the protected resource can reject its writes.
     This command therefore prints a `floor`: a new fencing token, below which the resource must reject all writes.
     --ledger passes the floor to a payment ledger; pass it to other systems yourself. Repeating the command with the
-    released hold's --token returns the same floor.
+    released hold's --token returns the same floor, also for another key of that hold.
 
     SQL and Redis stores have no history, so there the force is logged to standard error, with the operator and the reason.
 
@@ -67,7 +69,8 @@ def force(
         endpoints,
         lambda client: client.force_release(key, reason=reason, operator=operator, token=token),
     )
-    print_notice(f"lock released; if a later step fails, retry with --token {ended.tokens[-1]}")
+    done = "the hold had ended already" if ended.is_repeat else "lock released"
+    print_notice(f"{done}; if a later step fails, retry with --token {ended.tokens[-1]}")
     floor_raised = None if ledger is None else raise_ledger_minimum_fence(ledger, key, ended.floor)
     if as_json:
         print_json(
@@ -75,6 +78,8 @@ def force(
                 "released": list(ended.tokens),
                 "floor": ended.floor,
                 "ledger_told": ledger is not None,
+                **({"other_keys": list(ended.other_keys)} if ended.other_keys else {}),
+                **({"is_repeat": True} if ended.is_repeat else {}),
             }
         )
         return
@@ -82,13 +87,22 @@ def force(
         holds = f"{len(ended.tokens):,} holds"
     else:
         holds = f"the hold of token {', '.join(map(str, ended.tokens))}"
-    print_line(f"{key}: ended {holds}; the floor is {ended.floor}")
+    ending = (
+        f"an earlier request had already ended {holds}" if ended.is_repeat else f"ended {holds}"
+    )
+    print_line(f"{key}: {ending}; the floor is {ended.floor}")
+    for other in ended.other_keys:
+        print_line(f"{other}: freed too, because it was acquired together with {key}")
     if floor_raised is not None:
         print_line(
             "the ledger now rejects fencing tokens below the floor"
             if floor_raised
             else "the ledger has seen a newer holder and already rejects older fencing tokens"
         )
+        if ended.other_keys:
+            print_line(
+                f"that covers only {key}; repeat the command with --token for each other key"
+            )
 
 
 def raise_ledger_minimum_fence(url: str, key: str, floor: int) -> bool:

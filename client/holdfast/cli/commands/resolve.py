@@ -30,6 +30,7 @@ from holdfast.cli.output import (
 from holdfast.payments.description import describe_payment, summarize_payment
 from holdfast.table.operations import Resolve
 from holdfast.table.rules.validation import check_operator_request
+from holdfast.text.spelling import strip_invisible
 
 
 class TokenType(click.IntRange):
@@ -168,6 +169,10 @@ def resolve(
       2   invalid arguments or file; nothing was changed
       69  no node responded, or an outcome is unknown; repeat the command
     """
+    if result is not None and not strip_invisible(result):
+        raise click.UsageError(
+            "--result is blank; give the work's result (null for None), or omit it to run the work again"
+        )
     declined_result = None if declined is None else _build_declined_result(declined)
     if file is not None:
         for_one_key = {"KEY": key, "--token": token, "--new-idempotency-key": new_idempotency_key}
@@ -210,6 +215,7 @@ def _resolve_key(request: _KeyRequest) -> None:
     if is_busy:
         _fail_unresolved(request, seen)
     if seen is not None:
+        _refuse_blank_reference(request.result, seen)
         if must_ask:
             _confirm_or_exit(seen, request.result, request.new_idempotency_key)
         else:
@@ -220,6 +226,14 @@ def _resolve_key(request: _KeyRequest) -> None:
     if not is_resolved:
         _fail_unresolved(request, seen)
     _report_resolved(request, seen)
+
+
+def _refuse_blank_reference(result: str | None, seen: holdfast.Closure) -> None:
+    """Raise a usage error if a payment would get a JSON string without any text as its reference."""
+    if result is None or describe_payment(seen) is None:
+        return
+    if not strip_invisible(strip_invisible(result).strip('"')):
+        raise click.UsageError("--result is blank; give the provider's reference, such as ch_1")
 
 
 def _warn_of_loss_or_exit(request: _KeyRequest, seen: holdfast.Closure) -> None:

@@ -33,6 +33,8 @@ class RankedLock(msgspec.Struct, frozen=True):
     holder_count: int
     queue_length: int
     waited_ms: int | msgspec.UnsetType
+    quietest: HolderView | msgspec.UnsetType
+    """Of several listed holders, the one with the smallest part of its lease left."""
 
 
 class Ranking(msgspec.Struct, frozen=True):
@@ -104,6 +106,9 @@ class Overview:
             holder_count=lock.holder_count or len(lock.holders),
             queue_length=lock.queue_length,
             waited_ms=lock.waiters[0].waited_ms if lock.waiters else msgspec.UNSET,
+            quietest=min(lock.holders, key=_measure_lease_left)
+            if len(lock.holders) > 1
+            else msgspec.UNSET,
         )
 
     def _list_awaited_keys(self, lock: LockState) -> list[str]:
@@ -115,6 +120,10 @@ class Overview:
             if lock.key not in waiter.keys and _may_be_one_task(holder.context, waiter.context):
                 return waiter.keys
         return []
+
+
+def _measure_lease_left(holder: HolderView) -> float:
+    return holder.remaining_ms / holder.ttl_ms if holder.ttl_ms else 1.0
 
 
 def _may_be_one_task(context: str | None, other: str | None) -> bool:

@@ -12,11 +12,13 @@ from holdfast.cli.store_console.calls import StoreUnavailable
 from holdfast.cli.store_console.overviews import Chain, Overview, Ranking
 from holdfast.connection.transport import NoResponse
 from holdfast.console import ConsoleHandlers
+from holdfast.payments.description import add_payment, name_decision
 from holdfast.portable import describe_any_seal
 from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, ReadMoveBody, StatusBody
 from holdfast.runtime.logs import log
+from holdfast.text.spelling import strip_invisible
 from holdfast.wire import API_PREFIX, LIST_LIMIT_MAX, MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
@@ -135,13 +137,17 @@ class _Api:
 
     async def _read_locks(self, request: web.Request) -> Mapping[str, Any]:
         body = await _decode(request, bodies.ReadLocksBody)
-        return await self._store.read(body, may_reuse=_is_poll(request))
+        answer = await self._store.read(body, may_reuse=_is_poll(request))
+        if answer.get("closed") is None:
+            return answer
+        return {**answer, "closed": _describe_closed_key(answer["closed"])}
 
     async def _list_closed_keys(self, request: web.Request) -> Mapping[str, Any]:
         body = await _decode(request, bodies.ListClosedKeysBody)
         if body.due is not None:  # that listing also writes
             raise bad_request("due", "is only for reconcilers")
-        return await self._store.read(body, may_reuse=_is_poll(request))
+        answer = await self._store.read(body, may_reuse=_is_poll(request))
+        return {**answer, "closed": list(map(_describe_closed_key, answer["closed"]))}
 
     async def _rank_locks(self, request: web.Request) -> Ranking:
         body = await _decode(request, bodies.TopLocksBody)
@@ -175,17 +181,20 @@ class _Api:
         body = await _decode(request, bodies.ForceReleaseBody)
         if body.token is None:
             raise bad_request("token", "is required, so that no later holder loses the lock")
+        if body.alone:
+            raise bad_request("alone", "needs a cluster")
         return await self._change(body, "force")  # the store's transport logs a success
 
     async def _resolve(self, request: web.Request) -> Mapping[str, Any]:
         self._require_changes_allowed()
         body = await _decode(request, bodies.ResolveClosedKeyBody)
+        if body.result is not None and not strip_invisible(body.result):
+            raise bad_request("result", "is blank; give the work's result, or null for None")
         answer = await self._change(body, "resolve")
         if msgspec.convert(answer, views.ResolvedView).resolved:
-            decision = "not done" if body.result is None else "finished"
             log.warning(
                 "%r resolved %r (token %d) as %s: %r",
-                *(body.operator, body.key, body.token, decision, body.reason),
+                *(body.operator, body.key, body.token, name_decision(body.result), body.reason),
             )
         return answer
 
@@ -210,6 +219,11 @@ class _Api:
 
 async def _decode[Body: msgspec.Struct](request: web.Request, body_type: type[Body]) -> Body:
     return bodies.Decoder(body_type).decode(await request.read(), msgpack=False)
+
+
+def _describe_closed_key(closed: Mapping[str, Any]) -> views.ClosedKeyView:
+    """Add the description of a payment, as a node does. Without it, the page would discard a recorded outcome unasked."""
+    return add_payment(msgspec.convert(closed, views.ClosedKeyView))
 
 
 def _is_poll(request: web.Request) -> bool:

@@ -58,7 +58,7 @@ from holdfast.stores.transport import (
 )
 from holdfast.table.event_log import NoLongerKept as Dropped
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
-from holdfast.table.queries.views import permit_all_keys
+from holdfast.table.queries.views import list_holders_after, permit_all_keys
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -212,12 +212,20 @@ def _lock_view(lock: LockView) -> views.LockState:
     return views.build_lock_state_view(lock, session_ref, WAITERS_SHOWN_MAX)
 
 
+def _read_lock(machine: Machine, read: operations.SingleLockQuery) -> views.LockState:
+    lock = _lock_view(machine.lock(read.key))
+    if read.holders_after is None:
+        return lock
+    page = list_holders_after(machine.state, read.key, read.holders_after, WAITERS_SHOWN_MAX)
+    return views.add_holder_details(lock, page, session_ref)
+
+
 def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[str, Any]:
     match request:
         case bodies.ReadLocksBody():
             read = operations.parse_read_locks_request(request, wire.LIST_LIMIT_MAX)
             if isinstance(read, operations.SingleLockQuery):
-                return _lock_view(machine.lock(read.key))
+                return _read_lock(machine, read)
             locks, following = machine.locks(read.prefix, read.after, read.limit)
             return views.LockPage([_lock_view(each) for each in locks], following)
         case bodies.ListClosedKeysBody():

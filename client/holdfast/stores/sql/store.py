@@ -357,7 +357,10 @@ class SqlStore(Store):
         force = self._check_first([operation.key], forcing.force_release)
         return await self._write_txn(force, operation)
 
-    async def read_lock(self, key: str) -> LockState:
+    async def read_lock(self, key: str, holders_after: int | None = None) -> LockState:
+        if holders_after is not None:
+            read = self._check_first([key], reads.read_lock_with_holders_after)
+            return await self._read_txn(read, key, holders_after)
         return (await self._read_txn(self._check_first([key], reads.read_lock_views), [key]))[0]
 
     async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:

@@ -28,7 +28,8 @@ data of a level that it does not know.
     12     how the holds of a key ended does not depend on when they are cleaned up (`shared_ends.py`, `endings.py`);
            a refusal is stored without its result (`stored_refusals.py`);
            the condition of a `resolve` also covers whether the key is pending (`resolution.py`)
-    13     a verification period can refuse attempts without a lookup (`verification.py`); an attempt can confirm a grant from
+    13     a force-release can end one reader alone, and says what it has done (`operator_rules.py`);
+           a verification period can refuse attempts without a lookup (`verification.py`); an attempt can confirm a grant from
            the queue; a payment's key is closed only after booking, and `once` cannot take its doubt (`doubts.py`, `attempts.py`);
            a leader answers the first try of a duplicate without an entry (`duplicates.py`); a move seals the table (`seals.py`)
 
@@ -124,6 +125,9 @@ BOOK_BEFORE_CLOSE_LEVEL: Final = 13
 SEALS_LEVEL: Final = 13
 """The format level from which the table has the state of a move, which can seal it."""
 
+EXACT_FORCE_LEVEL: Final = 13
+"""The format level from which a force-release can end one reader alone, and its outcome tells a repeat and names further keys."""
+
 FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
     operations.OpenSession: {"session ttl_ms owner": 1},
     operations.ReopenSession: {"session ttl_ms owner cluster_id prefixes": 9},
@@ -151,7 +155,10 @@ FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
     operations.CompleteKeys: {"session token result retain_ms keys": 5},
     operations.Checkpoint: {"session token value number": 1},
     operations.ForceRelease: {"key token reason operator": 1},
-    operations.ForceReleaseWithin: {"key token reason operator prefixes": 3},
+    operations.ForceReleaseWithin: {
+        "key token reason operator prefixes": 3,
+        "alone": EXACT_FORCE_LEVEL,
+    },
     operations.Resolve: {"key token reason operator": 1},
     operations.ResolveDone: {"key token reason operator result retain_ms": 5},
     operations.ResolveWithNewIdempotencyKey: {"key token reason operator": 8},

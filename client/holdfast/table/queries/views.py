@@ -14,11 +14,18 @@ from msgspec.structs import replace
 from holdfast.table.entities import Closure, Hold, Queue, Waiter
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.generations import find_generation
-from holdfast.table.outcomes import Blocker, ClosedView, Explanation, LockView, WaiterView
+from holdfast.table.outcomes import (
+    Blocker,
+    ClosedView,
+    DetailedHolder,
+    Explanation,
+    LockView,
+    WaiterView,
+)
 from holdfast.table.overdue import read_checkpoint, read_last_hold, read_occupant
 from holdfast.table.rules.deadlocks import blocking_holds
 from holdfast.table.state import State
-from holdfast.table.table import list_holders
+from holdfast.table.table import describe_holder, list_holders, read_visible_lease, visible_holds_on
 
 WAITERS_EXPLAINED_MAX: Final = 100
 """The maximum number of waiters whose blockers are reported. Later waiters have the same blockers."""
@@ -50,6 +57,15 @@ def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
         len(queue) - len(waiters),
         find_generation(state, key),
     )
+
+
+def list_holders_after(state: State, key: str, token: int, count_max: int) -> list[DetailedHolder]:
+    """Return the oldest holders of `key` whose tokens are above `token`."""
+    later = (each for each in visible_holds_on(state, key) if each.token > token)
+    return [
+        DetailedHolder(describe_holder(state, each), each.keys, read_visible_lease(state, each)[0])
+        for each in islice(later, count_max)
+    ]
 
 
 def _closed_view(state: State, key: str) -> ClosedView | None:

@@ -11,8 +11,8 @@ import json
 from holdfast import wire
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.containers.steps import Steps, run_first_steps
-from holdfast.table.entities import Closure, Hold, RedisKey, Session
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.entities import Closure, Hold, RedisKey, Session, SharedHoldGroup
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, EXACT_FORCE_LEVEL
 from holdfast.table.once import done_records, doubts, generations
 from holdfast.table.once.attempts import check_result_capacity
 from holdfast.table.once.resolution import (
@@ -69,8 +69,14 @@ def force_release(
     if refusal is not None:
         out.append((origin, refusal))
         return None
-    floor = state.last_token = state.last_token + 1
-    out.append((origin, ForceReleased(tuple([hold.token for hold in holds]), floor)))
+    floor = _find_fence_of_other_readers(state, holds[0]) if _is_alone(operation) else None
+    if floor is None:
+        floor = state.last_token = state.last_token + 1
+    keys = (
+        {key for hold in holds for key in hold.keys} if state.level >= EXACT_FORCE_LEVEL else set()
+    )
+    tokens = tuple([hold.token for hold in holds])
+    out.append((origin, ForceReleased(tokens, floor, tuple(sorted(keys - {operation.key})))))
     return run_first_steps(_force_release_steps(state, operation, holds, floor, out))
 
 
@@ -94,6 +100,26 @@ def _force_release_steps(
     yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
+def _is_alone(operation: ForceRelease) -> bool:
+    return type(operation) is ForceReleaseWithin and operation.alone and operation.token is not None
+
+
+def _find_fence_of_other_readers(state: State, hold: Hold) -> int | None:
+    """Return the lowest fence that `hold` shares with another reader, or None if it shares none.
+
+    That fence is the floor of a reader that ends alone, because any higher one would exclude readers that keep their holds. As
+    after an expiry, only the next writer then fences the ended reader out.
+    """
+    fences = [
+        group.fence
+        for key in hold.keys
+        if type(group := state.occupants[key]) is SharedHoldGroup
+        and group.limit is None
+        and len(visible_holds_on(state, key)) > 1
+    ]
+    return min(fences, default=None)
+
+
 def _are_keys_under_prefixes(holds: list[Hold], prefixes: tuple[str, ...]) -> bool:
     return all(key.startswith(prefixes) for hold in holds for key in hold.keys)
 
@@ -101,8 +127,9 @@ def _are_keys_under_prefixes(holds: list[Hold], prefixes: tuple[str, ...]) -> bo
 def _select_holds_to_force(state: State, operation: ForceRelease) -> list[Hold]:
     """Return the holds that a force-release ends: all holds of the key, provided that the named token is among them.
 
-    A shared phase has one fence and ends as a whole, because the floor would exclude the remaining holders. The holds of a
-    semaphore have no fence, so a single one can end. The named hold ends last, so that `previous` describes it.
+    A shared phase has one fence and ends as a whole unless the request says `alone`, because a new floor would exclude the
+    remaining holders. The holds of a semaphore have no fence, so a single one can end. The named hold ends last, so that
+    `previous` describes it.
     """
     holds = visible_holds_on(state, operation.key)
     if operation.token is None:
@@ -110,7 +137,7 @@ def _select_holds_to_force(state: State, operation: ForceRelease) -> list[Hold]:
     named = find_visible_hold(state, operation.key, operation.token)
     if named is None:
         return []
-    if named.terms.limit is not None:
+    if named.terms.limit is not None or _is_alone(operation):
         return [named]
     return [hold for hold in holds if hold.token != named.token] + [named]
 
@@ -127,7 +154,7 @@ def _answer_retried_force_release(state: State, operation: ForceRelease) -> Forc
         return not_held(None)
     keys, floor = state.history.forced.get(token, ((), 0))
     if key in keys:
-        return ForceReleased((token,), floor)
+        return ForceReleased((token,), floor, is_repeat=state.level >= EXACT_FORCE_LEVEL)
     previous = state.history.last_hold(key)
     return not_held(previous.ended if previous is not None and previous.token == token else None)
 

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from holdfast.protocol.history.history_views import ExplanationView
     from holdfast.protocol.views import DeadlockEdgeView, LockState, QueuedView
+    from holdfast.table.outcomes import DetailedHolder
     from holdfast_coordinator.access import Identity
 
 
@@ -41,6 +42,16 @@ def redact_lock_state(identity: Identity, lock: LockState) -> LockState:
         return lock
     waiters = [_redact_waiter(identity, waiter) for waiter in lock.waiters]
     return msgspec.structs.replace(lock, waiters=waiters)
+
+
+def redact_holder(identity: Identity, holder: DetailedHolder) -> DetailedHolder:
+    """Return a holder with only the keys that `identity` may read or force. It cannot force a hold that has any other key."""
+    keys = [
+        key
+        for key in holder.keys
+        if identity.can_access(Right.READ, key) or identity.can_access(Right.FORCE, key)
+    ]
+    return msgspec.structs.replace(holder, keys=tuple(keys))
 
 
 def redact_explanation(identity: Identity, explanation: ExplanationView) -> ExplanationView:

@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from holdfast.payments.description import add_payment
+from holdfast.payments.description import add_payment, name_decision
 from holdfast.protocol import bodies, grants, operations, queries, views
 from holdfast.protocol.history.history_details import ClosedKeysSearch, HoldEndCache
 from holdfast.protocol.problems import Problem
@@ -25,6 +25,7 @@ from holdfast.table.operations import (
 )
 from holdfast.table.outcomes import ForceReleased, Granted, Resolved
 from holdfast.table.queries.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
+from holdfast.table.queries.views import list_holders_after
 from holdfast.table.table import visible_holds_on
 from holdfast.wire import Code
 from holdfast_coordinator.access import Right
@@ -39,7 +40,7 @@ from holdfast_coordinator.http.auth.rights import (
     quote_key,
     select_readable_keys,
 )
-from holdfast_coordinator.http.auth.visibility import redact_lock_state
+from holdfast_coordinator.http.auth.visibility import redact_holder, redact_lock_state
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
@@ -144,7 +145,9 @@ class LockHandlers:
         else:
             forced = await self._force_release_within_rights(identity, operation)
         audit_fields.update(tokens=list(forced.tokens), floor=forced.floor)
-        return build_response(request, views.ForceReleasedView(list(forced.tokens), forced.floor))
+        if forced.is_repeat:
+            audit_fields.update(is_repeat=True)
+        return build_response(request, views.build_force_released_view(forced))
 
     async def _force_release_within_rights(
         self, identity: Identity, operation: ForceRelease
@@ -153,7 +156,7 @@ class LockHandlers:
         state = (await self._context.node.readable_table()).state
         held = (key for hold in visible_holds_on(state, operation.key) for key in hold.keys)
         prefixes = list_force_prefixes(identity, (operation.key, *held))
-        confined = ForceReleaseWithin(**msgspec.structs.asdict(operation), prefixes=prefixes)
+        confined = ForceReleaseWithin(**dict(msgspec.structs.asdict(operation), prefixes=prefixes))
         try:
             return await self._context.submit(identity, confined, ForceReleased)
         except Problem as problem:
@@ -174,7 +177,7 @@ class LockHandlers:
             operator=operation.operator, reason=operation.reason, tokens=[operation.token]
         )
         if isinstance(operation, ResolveDone):
-            audit_fields.update(marked_done=True)
+            audit_fields.update(marked_done=True, decision=name_decision(operation.result))
         authorize(identity, "POST /v1/locks/resolve", (operation.key,))
         operation = replace(operation, operator=qualify_operator_name(identity, operation.operator))
         parsed = (
@@ -204,11 +207,18 @@ class LockHandlers:
             return redact_lock_state(identity, replace(view, closed=closed))
 
         if isinstance(read, operations.SingleLockQuery):
-            key = read.key
+            key, after = read.key, read.holders_after
             authorize(identity, "GET /v1/locks", (key,))
-            return await context.respond_with_table_read(
-                request, consistency, lambda machine: describe(machine.lock(key, shown_max))
-            )
+
+            def describe_one(machine: Machine) -> views.LockState:
+                lock = describe(machine.lock(key, shown_max))
+                if after is None:
+                    return lock
+                holders = list_holders_after(machine.state, key, after, shown_max)
+                visible = [redact_holder(identity, each) for each in holders]
+                return views.add_holder_details(lock, visible, node.session_ref)
+
+            return await context.respond_with_table_read(request, consistency, describe_one)
 
         locks: list[LockView] = []
 

@@ -5,7 +5,7 @@ Responses omit the keys that the client may not read.
 
 from __future__ import annotations
 
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -20,7 +20,7 @@ from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.visibility import build_read_check, filter_readable_keys
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from holdfast.table.entities import Hold, Waiter
     from holdfast.table.queries.top import HolderWaitLink
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 
 ROW_COST: Final = 8
 """The cost of describing one lock, session, hold or wait, in the unit of `ReadSteps`."""
+
+LEASES_COMPARED_MAX: Final = 1_000
+"""Maximum holders of one lock among which a ranking looks for a silent one."""
 
 ITEMS_PER_SESSION_MAX: Final = 5
 """Maximum holds, and maximum waits, shown for each session in a listing."""
@@ -67,6 +70,8 @@ class TopLock(msgspec.Struct, frozen=True):
     queue_length: wire.Count
     waited_ms: wire.Milliseconds | None
     """How long the first waiter has waited."""
+    quietest: HolderLease | msgspec.UnsetType = msgspec.UNSET
+    """Of several holders, the one with the smallest part of its lease left. Only the oldest 1,000 are compared."""
 
 
 class TopLocks(msgspec.Struct, frozen=True):
@@ -109,6 +114,8 @@ class SessionHold(msgspec.Struct, frozen=True):
     mode: wire.Mode
     context: wire.Context | None
     held_ms: wire.Milliseconds
+    limit: wire.Permits | None = None
+    """The number of permits, for a semaphore."""
 
 
 class SessionWait(msgspec.Struct, frozen=True):
@@ -187,6 +194,9 @@ class OverviewBuilder:
             0 if queue is None else len(queue),
             None if first is None else state.cluster_time_ms - first.since_ms,
         )
+        if len(holds) > 1:
+            lock = msgspec.structs.replace(lock, quietest=self._describe_quietest(holds))
+            yield min(len(holds), LEASES_COMPARED_MAX)
         if hold is not None:
             wait = yield from find_queued_request_of_holder(state, hold, self._may_read)
             if wait is not None:
@@ -249,6 +259,14 @@ class OverviewBuilder:
             yield len(record.keys)
         return readable
 
+    def _describe_quietest(self, holds: Iterable[Hold]) -> HolderLease:
+        def measure_lease_left(hold: Hold) -> float:
+            ttl_ms, remaining_ms = read_visible_lease(self._state, hold)
+            return remaining_ms / ttl_ms
+
+        hold = min(islice(holds, LEASES_COMPARED_MAX), key=measure_lease_left)
+        return self._describe_lease(hold, read_visible_lease(self._state, hold))
+
     def _describe_lease(self, hold: Hold, lease: tuple[int, int]) -> HolderLease:
         state = self._state
         return HolderLease(
@@ -265,7 +283,9 @@ class OverviewBuilder:
     def _describe_hold(self, hold: Hold) -> SessionHold:
         held_ms = self._state.cluster_time_ms - hold.granted_ms
         keys = filter_readable_keys(self._identity, hold.keys)
-        return SessionHold(hold.token, keys, hold.terms.mode, hold.context, held_ms)
+        return SessionHold(
+            hold.token, keys, hold.terms.mode, hold.context, held_ms, hold.terms.limit
+        )
 
     def _describe_waiter(self, waiter: Waiter) -> SessionWait:
         now_ms = self._state.cluster_time_ms

@@ -94,6 +94,7 @@ from holdfast_jepsen.model.reference.validation import is_wellformed
 
 LEASES_LEVEL = 3
 ATTEMPTS_LEVEL = 5
+EXACT_FORCE_LEVEL = 13
 
 
 def required_format_level(op: Operation) -> int:
@@ -103,6 +104,8 @@ def required_format_level(op: Operation) -> int:
         return moves.LEVEL
     if attempt and attempt.confirms:
         return doubts.CONFIRMS_LEVEL
+    if isinstance(op, ForceReleaseWithin) and op.alone:
+        return EXACT_FORCE_LEVEL
     if isinstance(op, ResolveIfUnchanged):
         return resolve.CONDITION_LEVEL if op.pending is None else resolve.PENDING_CONDITION_LEVEL
     if isinstance(op, CleanUp):
@@ -588,8 +591,9 @@ class ReferenceModel(Table):
         """Force-release the holds on a key, and allocate a new token with which the operator can fence off the old holders."""
         holds = self.holding(op.key)
         named_hold = [r for r in holds if r.token == op.token]
+        is_alone = isinstance(op, ForceReleaseWithin) and op.alone and op.token is not None
         if op.token is not None:
-            one_fence = bool(named_hold) and named_hold[0].terms.limit is None
+            one_fence = bool(named_hold) and named_hold[0].terms.limit is None and not is_alone
             others = [r for r in holds if r not in named_hold] if one_fence else []
             holds = others + named_hold
         if not holds:
@@ -600,14 +604,27 @@ class ReferenceModel(Table):
         ):
             self.emit(origin, refused("forbidden"))
             return
-        self.token += 1
-        floor = self.token
-        self.emit(origin, ForceReleased(tuple(r.token for r in holds), floor))
+        kept_fences = self.list_fences_of_other_readers(holds[0]) if is_alone else []
+        if not kept_fences:
+            self.token += 1
+        floor = min([self.token, *kept_fences])
+        other_keys = sorted({key for r in holds for key in r.keys if key != op.key})
+        named = tuple(other_keys) if self.level >= EXACT_FORCE_LEVEL else ()
+        self.emit(origin, ForceReleased(tuple(r.token for r in holds), floor, named))
         for request in holds:
             self.end(request, "forced", floor, operator=op.operator, reason=op.reason)
             if request.redis is None:
                 self.session_of(request).forced.append(request.token)
                 self.remove_if_implicit(request, "forced")
+
+    def list_fences_of_other_readers(self, hold: ModelRequest) -> list[int]:
+        """Return the fences under which other readers hold the keys of `hold`."""
+        return [
+            r.fences[r.keys.index(key)]
+            for key in hold.keys
+            for r in self.holding(key)
+            if r is not hold and r.terms.limit is None
+        ]
 
     def replay_force_release(self, op: ForceRelease) -> TableOutcome:
         """Return the outcome of a forced release that finds no current hold on its key.
@@ -616,7 +633,9 @@ class ReferenceModel(Table):
         """
         for request in self.endings:
             if request.token == op.token and op.key in request.keys and request.floor is not None:
-                return ForceReleased((request.token,), request.floor)
+                return ForceReleased(
+                    (request.token,), request.floor, (), self.level >= EXACT_FORCE_LEVEL
+                )
         last = self.last_ends.get(op.key)
         return refused("not_held", last.ended if last and last.token == op.token else None)
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from holdfast.table.formats.levels import EXACT_FORCE_LEVEL
 from holdfast.table.operations import (
     Acquire,
     Checkpoint,
     CloseSession,
     ForceRelease,
+    ForceReleaseWithin,
     OpenSession,
     RedisTransaction,
     RedisWrite,
@@ -94,6 +96,8 @@ def _draw_for_hold(rng: random.Random, model: ReferenceModel) -> Operation:
     if hold.terms.mode == "exclusive" and rng.random() < 0.6:
         return Checkpoint(hold.session, hold.token, f"at {model.now}")
     match rng.randrange(6):
+        case 0 if hold.token % 2 and model.level >= EXACT_FORCE_LEVEL:
+            return ForceReleaseWithin(key, hold.token, "stuck", "olga", ("",), alone=True)
         case 0:
             return ForceRelease(key, hold.token, "stuck", "olga")
         case 1 | 2:

@@ -71,12 +71,14 @@ const DECLINED = {
   outcome: "The key is declined. Requests get the error instead of running the work.",
 };
 
+const unquote = (text) => (typeof parseJson(text) === "string" ? parseJson(text) : text);
+
 // The same decisions for payments. `toResult` turns the text of the optional `field` into the result.
 const decidePayment = (as, outcome, field, toResult) => ({
   as,
   will: (keys) => [`The payment counts as ${outcome}, and is not sent again.`, ...(field && keys.length > 1 ? [`Every key gets the same ${field.noun}. To give each its own, export the keys and use holdfast resolve --from.`] : [])],
   cannot: ["It moves no money at the provider."],
-  fields: (keys) => (field ? [{ name: "result", defaultValue: outcome === "paid" && keys.length === 1 ? keys[0].payment.reference : "", words: `The provider's ${field.noun}`, hint: field.hint, maxlength: field.maxlength, pattern: ".*\\S.*", ...CODE_FIELD }] : []),
+  fields: (keys) => (field ? [{ name: "result", defaultValue: outcome === "paid" && keys.length === 1 ? keys[0].payment.reference : "", words: `The provider's ${field.noun}`, hint: field.hint, maxlength: field.maxlength, toText: unquote, ...CODE_FIELD }] : []),
   example: "checked at the provider",
   verb: `Record as ${outcome}`,
   toBody: ({ result }) => ({ result: toResult(result?.trim()), retain_ms: RETAIN_DAYS_MAX * DAY_MS }),

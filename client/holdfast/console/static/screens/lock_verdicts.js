@@ -21,10 +21,14 @@ export function diagnoseLock(lock, chain, usualMs, passed) {
   if (!holder) return lock.queue_length === 0 && isUnfinished(lock.previous) ? describeUnfinished(lock.previous) : describeFree(lock);
   if (chain.cycle) return describeCycle(chain);
   const { holder: lease, waits_for: wanted } = chain.links[0] ?? { holder: null, waits_for: [] };
-  if (lease && ["late", "ended"].includes(assessLease(lease).state)) return describeSilent(holder, lease, lock, passed);
+  const silent = lock.holders.filter(isSilent);
+  if (lock.holders.length > 1 && silent.length > 0) return describeSilentSharers(silent, lock);
+  if (lease && isSilent(lease)) return describeSilent(holder, lease, lock, passed);
   if (wanted.length > 0) return describeWaiting(holder, chain);
   return describeAlive(holder, lock, usualMs, passed, lease);
 }
+
+const isSilent = (lease) => ["late", "ended"].includes(assessLease(lease).state);
 
 // Describe a lock from stale data.
 export function describeStaleLock(lock, passed) {
@@ -147,6 +151,17 @@ function describeSilent(holder, lease, lock, passed) {
         ? `Nothing has to be done: without a renewal the lease ends in ${duration(left)}${next ? `, and ${formatOwner(next)} is next` : ""}.`
         : `Its lease has ended${store ? ", unless it was renewed after the last update" : ". The cluster frees the lock as soon as it has a leader"}.`,
     ],
+    action: "force",
+  };
+}
+
+function describeSilentSharers(silent, lock) {
+  const [first, others] = [formatOwner(silent[0]), silent.length - 1];
+  const who = others > 0 ? `${first} and ${pluralize(others, "other")} are` : `${first} is`;
+  return {
+    tone: "wait",
+    headline: `It has ${pluralize(lock.holder_count ?? lock.holders.length, "holder")}, and ${who} silent.`,
+    advice: ["A silent process is frozen, cut off or dead, or it never renews.", "Nothing has to be done: without a renewal its hold ends with its lease, and the other holders keep theirs."],
     action: "force",
   };
 }

@@ -54,7 +54,8 @@ def force_release(connection: Connection, operation: ForceRelease) -> ForceRelea
         _end_shared_holds(connection, holds, locked.groups, floor)
     else:
         _end_exclusive_hold(connection, holds[0], floor)
-    return ForceReleased(tuple(each.token for each in holds), floor)
+    other_keys = tuple(sorted(_list_keys(operation, holds) - {operation.key}))
+    return ForceReleased(tuple(each.token for each in holds), floor, other_keys)
 
 
 def _list_keys(operation: ForceRelease, holds: Sequence[_Hold]) -> set[str]:
@@ -140,7 +141,7 @@ def _replay_force(
         raise not_held_refusal(None)
     floor = forces.read_floor(connection, operation.key, token)
     if floor is not None:
-        return ForceReleased((token,), floor)
+        return ForceReleased((token,), floor, is_repeat=True)
     if previous is not None and previous.token == token:
         raise not_held_refusal(previous.ended)
     raise not_held_refusal(None)
