@@ -57,7 +57,7 @@ from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.once.collisions import register_template, share_templates
 from holdfast.options import LockOptions, SkippableOptions
 from holdfast.payments.function import register_outcomes
-from holdfast.runtime.clock import boot_seconds
+from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.contexts import CONTEXT_LABEL_BYTES_MAX
 from holdfast.runtime.durations import Duration, to_seconds
