@@ -158,7 +158,7 @@ def find_silent_leader(poll: ClusterPoll) -> str | None:
     if best is None or best.leader is None or best.leader in poll.by_node:
         return None
     leader = find_member_details(poll).get(best.leader)
-    error = None if leader is None else poll.errors_by_url.get(leader.http)
+    error = None if leader is None else poll.errors_by_url.get(leader.http or "")
     return best.leader if error is not None and classify_denial(error) is None else None
 
 

@@ -22,6 +22,7 @@ from holdfast_coordinator.http.server.reconciler_monitor import ReconcilerScan
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
+    from holdfast.table.entities import Hold, Waiter
     from holdfast.table.state import State
     from holdfast.wire import DoubtSummary
     from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
@@ -53,7 +54,10 @@ class TenantScan:
         self._doubts = DoubtScan(state, self._is_own)
         self._reconcilers = ReconcilerScan(state, {}, self._is_own)
         self._keys, self._occupants = list(state.occupants), list(state.occupants.values())
-        self._requests = {"holds": [*state.holds.values()], "waiters": [*state.waiters.values()]}
+        self._requests: dict[str, list[Hold | Waiter]] = {
+            "holds": [*state.holds.values()],
+            "waiters": [*state.waiters.values()],
+        }
         self._steps = self._scan()
 
     def step(self) -> TableSummary | None:
