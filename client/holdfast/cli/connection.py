@@ -107,7 +107,7 @@ def _define_file_option[CommandFunction: Callable[..., object]](
 
 
 def _record_credential(context: click.Context, option: click.Parameter, value: str | None) -> None:
-    if option.name is not None and value is not None:
+    if value is not None:
         keyword = option.name.removeprefix(_TARGET_PREFIX)
         group = _CREDENTIALS_META_KEY if keyword == option.name else _TARGET_META_KEY
         context.meta.setdefault(group, {})[keyword] = value

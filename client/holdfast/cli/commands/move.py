@@ -98,8 +98,8 @@ def _exit_on_failure(stores: tuple[MovingStore, ...]) -> Iterator[None]:
     else:
         return
     for store, argument in zip(stores, ("SOURCE", "TARGET"), strict=False):
-        if (line := _describe_remaining_seal(store, argument)) is not None:
-            print_error(line)
+        if (notice := _describe_remaining_seal(store, argument)) is not None:
+            print_error(notice)
     raise click.exceptions.Exit(code)
 
 
@@ -132,7 +132,8 @@ def _print_rehearsal(
 ) -> None:
     is_finished = rehearsal.start == "finished"
     if as_json:
-        held = [each.key for each in (*rehearsal.holds.locks, *rehearsal.holds.delays)]
+        locks, delays = rehearsal.holds
+        held = [each.key for each in locks] + [each.key for each in delays]
         names = {"source": source.name, "target": target.name, "finished": is_finished}
         print_json({**names, **_count_to_json(rehearsal.inventory), "first_keys_in_use": held})
         return
