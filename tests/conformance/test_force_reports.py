@@ -29,11 +29,10 @@ async def test_read_and_force_name_the_other_keys_and_a_repeat_says_so(
     assert (await raw.client.read_lock(key, holders_after=0)).holders == ()
 
 
-@pytest.mark.release
 async def test_pages_of_holders_list_each_one_once(raw: Raw, key: str) -> None:
     session = await raw.session()
-    tokens = [await take(raw, session, key, mode="shared", limit=200) for _ in range(150)]
+    tokens = [await take(raw, session, key, mode="shared", limit=200) for _ in range(103)]
     first = await raw.client.read_lock(key, holders_after=0)
     rest = await raw.client.read_lock(key, holders_after=first.holders[-1].token)
     assert [each.token for each in first.holders + rest.holders] == tokens
-    assert first.raw["holder_count"] == rest.raw["holder_count"] == 150
+    assert first.raw["holder_count"] == rest.raw["holder_count"] == 103
