@@ -26,8 +26,6 @@ pytestmark = pytest.mark.timeout(240)
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = (
     "lock-types",
-    "after-a-crash",
-    "watch-and-history",
     "operators",
 )
 CLUSTER = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
@@ -46,9 +44,11 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-def code_of(page: str) -> list[str]:
+def code_of(page: str, until: str | None = None) -> list[str]:
     """Return the Python code blocks of a documentation page, padded so that tracebacks show the page's line numbers."""
     text = next(DOCS.rglob(f"{page}.md")).read_text()
+    if until:
+        text = text[: text.index(until)]
     found = re.finditer(r"```python\n(.*?)```", text, re.DOTALL)
     return ["\n" * text.count("\n", 0, each.start(1)) + each.group(1) for each in found]
 
@@ -65,7 +65,10 @@ async def dead_process(
 
 
 async def run_page(
-    page: str, endpoints: str, dead: Callable[..., AbstractAsyncContextManager[None]] = dead_process
+    page: str,
+    endpoints: str,
+    dead: Callable[..., AbstractAsyncContextManager[None]] = dead_process,
+    until: str | None = None,
 ) -> None:
     """Run the code blocks of a documentation page; `dead` is a context manager that simulates a crashed holder."""
 
@@ -81,7 +84,7 @@ async def run_page(
 
     names: dict[str, Any] = {"endpoints": endpoints, "crash": crash}
     try:
-        for piece in code_of(page):
+        for piece in code_of(page, until):
             code = compile(
                 piece.replace(CLUSTER, endpoints),
                 f"{page}.md",
@@ -106,6 +109,6 @@ def test_documentation_examples_run_against_real_cluster(
 
 
 async def test_examples_of_lock_types_run_on_sqlite(tmp_path):
-    await run_page("lock-types", f"sqlite:///{tmp_path / 'locks.db'}")
+    await run_page("lock-types", f"sqlite:///{tmp_path / 'locks.db'}", until="\n## After a crash")
     async with holdfast.connect(f"sqlite:///{tmp_path / 'locks.db'}") as client:
         assert (await client.read_lock("exports/2")).previous.ended == "released"

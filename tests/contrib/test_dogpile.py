@@ -1,4 +1,4 @@
-"""Tests of the dogpile.cache recipe of docs/guide/frameworks.md. Each copy of the program has a client of its own."""
+"""Tests of the dogpile.cache recipe of examples/recipes/README.md. Each copy of the program has a client of its own."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from kit.waiting import block_until
 
-PAGE = Path(__file__).parents[2] / "docs" / "guide" / "frameworks.md"
+PAGE = Path(__file__).parents[2] / "examples" / "recipes" / "README.md"
 SECTION = PAGE.read_text().partition("\n## dogpile.cache")[2].partition("\n## ")[0]
 (PROGRAM,) = re.findall(r"^```python\n(.*?)^```$", SECTION, flags=re.MULTILINE | re.DOTALL)
 PATIENCE_SECONDS = 20

@@ -1,4 +1,4 @@
-"""Tests that run the programs of docs/guide/frameworks.md, unchanged, in their frameworks."""
+"""Tests that run the programs of examples/recipes/README.md, unchanged, in their frameworks."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from kit.frameworks import Locks
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "guide" / "frameworks.md"
+PAGE = ROOT / "examples" / "recipes" / "README.md"
 RECIPES = {"APScheduler", "FastAPI", "Streaming", "dogpile.cache"}
 """The headings of the programs that test_recipes.py, test_web_views.py and test_dogpile.py run."""
 (SHARED,) = re.findall(
     r"^def read_outcome\(.*?(?=^def book\()",
-    PAGE.with_name("payments.md").read_text(),
+    (ROOT / "docs" / "guide" / "payments.md").read_text(),
     flags=re.MULTILINE | re.DOTALL,
 )
 """`read_outcome` and `find`, which the page takes from the payments page."""

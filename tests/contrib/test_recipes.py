@@ -1,4 +1,4 @@
-"""Tests of the Idempotency-Key and APScheduler recipes of docs/guide/frameworks.md, run on several replicas.
+"""Tests of the Idempotency-Key and APScheduler recipes of examples/recipes/README.md, run on several replicas.
 
 The fake provider ignores idempotency keys, so its records show every duplicate charge.
 """
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.slow, pytest.mark.sampled("shop_on_each_store", per_file=True)]
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "guide" / "frameworks.md"
+PAGE = ROOT / "examples" / "recipes" / "README.md"
 (PAYMENT_HANDLER,) = re.findall(
     r"^def read_outcome\(.*?(?=^print\()",
-    PAGE.with_name("payments.md").read_text(),
+    (ROOT / "docs" / "guide" / "payments.md").read_text(),
     flags=re.MULTILINE | re.DOTALL,
 )
 

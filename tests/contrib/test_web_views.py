@@ -1,4 +1,4 @@
-"""Tests of the "Streaming" programs of docs/guide/frameworks.md, on uvicorn with clients that really disconnect."""
+"""Tests of the "Streaming" programs of examples/recipes/README.md, on uvicorn with clients that really disconnect."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs" / "guide" / "frameworks.md"
+PAGE = Path(__file__).parents[2] / "examples" / "recipes" / "README.md"
 KEY, PATH = "reports/a", "/reports/a"
 
 

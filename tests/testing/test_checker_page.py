@@ -1,4 +1,4 @@
-"""Tests that the example in docs/guide/checking-a-handler.md fails as the page shows, and passes with the page's fix."""
+"""Tests that the example in docs/guide/testing_workers.md fails as the page shows, and passes with the page's fix."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 from holdfast.testing import UnsafeHandler
 
-PAGE = (Path(__file__).parents[2] / "docs" / "guide" / "checking-a-handler.md").read_text()
-PROGRAM, STORY = re.findall(r"```\w+\n(.*?)\n```", PAGE, re.DOTALL)
+PAGE = (Path(__file__).parents[2] / "docs" / "guide" / "testing_workers.md").read_text()
+PROGRAM, STORY, *_ = re.findall(r"```\w+\n(.*?)\n```", PAGE, re.DOTALL)
 
 pytestmark = pytest.mark.slow
 

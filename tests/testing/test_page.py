@@ -1,4 +1,4 @@
-"""Tests that the example in docs/guide/testing_workers.md fails without its fencing token and passes with it."""
+"""Tests of the programs on a virtual clock in docs/guide/testing_workers.md and examples/recipes/stalled-worker.md."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from pathlib import Path
 
 import pytest
 
-PAGE = Path(__file__).parents[2] / "docs" / "guide" / "testing_workers.md"
-FILES = dict(re.findall(r"```(?:python|ini)\n# (\w+\.\w+)\n(.*?)```", PAGE.read_text(), re.DOTALL))
+ROOT = Path(__file__).parents[2]
+PAGES = ("docs/guide/testing_workers.md", "examples/recipes/stalled-worker.md")
+TEXT = "".join((ROOT / page).read_text() for page in PAGES)
+FILES = dict(re.findall(r"```(?:python|ini)\n# (\w+\.\w+)\n(.*?)```", TEXT, re.DOTALL))
+del FILES["test_collect.py"]  # test_checker_page.py runs it
 
 WITHOUT = [
     argument for name in ("cacheprovider", "schemathesis") for argument in ("-p", f"no:{name}")

@@ -168,7 +168,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "Each is paced to finish within half of this interval.",
     ),
     "history": SettingDoc(
-        "section", None, "How much [history](../guide/watch-and-history.md) a node keeps on disk. May differ by node."
+        "section", None, "How much [history](../guide/lock-types.md#watches-and-history) a node keeps on disk. May differ by node."
     ),
     "history.retention_days": SettingDoc(
         "days",

@@ -27,7 +27,7 @@ from kit.waiting import block_until
 pytestmark = pytest.mark.sampled("database")
 
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "celery.md"
-WORKER, TEST, LATE_COMMIT, _PARTNER, _TOTALS, ONCE_TASK, PAYMENT_TASK = re.findall(
+WORKER, TEST, LATE_COMMIT, PAYMENT_TASK, ONCE_TASK = re.findall(
     r"^```python\n(.*?)^```$", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL
 )
 KEY = "accounts/1"

@@ -1,4 +1,4 @@
-"""Tests of the recipe "at most three calls to a partner at once" of docs/guide/celery.md, in a prefork worker with only Redis."""
+"""Tests of the semaphore recipe of examples/recipes/celery.md, in a prefork worker with only Redis."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kit.waiting import block_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = Path(__file__).parents[3] / "docs" / "guide" / "celery.md"
+PAGE = Path(__file__).parents[3] / "examples" / "recipes" / "celery.md"
 (RECIPE,) = re.findall(
     r"^```python\n(# partner\.py\n.*?)^```$", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL
 )

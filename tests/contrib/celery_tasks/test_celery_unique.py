@@ -1,4 +1,4 @@
-"""Tests of the recipe "a unique task" of docs/guide/celery.md. Each control makes one plausible mistake, and must fail.
+"""Tests of the recipe for a unique task of examples/recipes/celery.md. Each control makes one plausible mistake, and must fail.
 
 Most tests play a story, in which a list is the broker and each delivery is a thread that stops before every SQL statement.
 """
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[3] / "docs" / "guide" / "celery.md"
+PAGE = Path(__file__).parents[3] / "examples" / "recipes" / "celery.md"
 (RECIPE,) = re.findall(
     r"^```python\n(# totals\.py\n.*?)^```$", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL
 )

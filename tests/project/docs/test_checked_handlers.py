@@ -24,11 +24,11 @@ PAYS_AFTER_A_DECLINE = ("failed", "succeeded")
 BOUNCES = ("processing", "succeeded", "returned")
 
 CHECKED_HERE = {
-    ("docs/guide/frameworks.md", "collect"): [PAYS, PAYS_AFTER_A_DECLINE, BOUNCES],
+    ("examples/recipes/README.md", "collect"): [PAYS, PAYS_AFTER_A_DECLINE, BOUNCES],
     ("docs/guide/ledger.md", "collect"): [PAYS_AFTER_A_DECLINE, BOUNCES],
     ("docs/guide/ledger.md", "refund"): [PAYS, DECLINES, PAYS_AFTER_A_DECLINE, BOUNCES],
     ("docs/guide/payments.md", "collect"): [PAYS, PAYS_AFTER_A_DECLINE, BOUNCES],
-    ("docs/guide/testing_workers.md", "make_collect"): [PAYS],
+    ("examples/recipes/stalled-worker.md", "make_collect"): [PAYS],
 }
 """The behaviours of the provider with which each handler is checked."""
 

@@ -26,12 +26,15 @@ from holdfast_ledger import Ledger, RefundRefused
 from kit.providers import AsyncPaymentProvider, PaymentProvider
 
 PAGES = read_pages()
-del PAGES["docs/guide/checking-a-handler.md"]  # wrong on purpose; tests/testing runs it
+del PAGES["docs/guide/testing_workers.md"]  # wrong on purpose; tests/testing runs it
 del PAGES["docs/guide/checkout.md"]  # needs Oscar; tests/project/examples/checkout runs it
 del PAGES["docs/guide/queue-worker.md"]  # needs idempotency keys; test_queue_worker.py runs it
 del PAGES["docs/guide/subscriptions.md"]  # needs its tables; test_subscriptions_page.py checks it
 WITH_HANDLERS = {
-    f"docs/guide/{name}.md" for name in ("frameworks", "ledger", "payments", "testing_workers")
+    "docs/guide/ledger.md",
+    "docs/guide/payments.md",
+    "examples/recipes/README.md",
+    "examples/recipes/stalled-worker.md",
 }
 """Finding no handler in one of these pages means that the extraction is broken."""
 

@@ -30,9 +30,11 @@ def guide(name: str, courses=ALL_COURSES, part=None):
     return partial(programs.Guide, page=f"docs/guide/{name}.md"), courses, part
 
 
+def recipe(name: str, courses=ALL_COURSES):
+    return partial(programs.Guide, page=f"examples/recipes/{name}.md"), courses, None
+
+
 SEARCHES = {
-    "docs/guide/checking-a-handler.md:collect": guide("checking-a-handler", (PAYS,)),
-    "docs/guide/frameworks.md:collect": guide("frameworks"),
     "docs/guide/ledger.md:collect": guide("ledger"),
     "docs/guide/ledger.md:refund": guide("ledger", part="r-1"),
     "docs/guide/payments.md:collect": guide("payments"),
@@ -47,6 +49,8 @@ SEARCHES = {
     "examples/payments/handlers.py:charge": (programs.StripeService, NO_REVERSAL, None),
     "examples/payments/handlers.py:dispute": (programs.StripeDispute, (PAYS, BOUNCES), "dp_1"),
     "examples/payments/handlers.py:refund": (programs.StripeService, (PAYS, BOUNCES), "r-1"),
+    "examples/recipes/README.md:collect": recipe("README"),
+    "examples/recipes/stalled-worker.md:collect": recipe("stalled-worker", (PAYS,)),
     "examples/subscriptions/billing.py:collect": (programs.Subscriptions, ALL_COURSES, None),
 }
 """For each function that moves money: its program, the courses that its provider can take, and the id of a refund."""

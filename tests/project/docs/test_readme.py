@@ -188,4 +188,4 @@ def test_commands_work_in_the_order_given(tmp_path: Path) -> None:
 def test_finding_of_the_checker_is_the_one_that_its_guide_shows() -> None:
     """tests/testing/test_checker_page.py compares the guide with the checker's real output."""
     (finding,) = re.findall(r"^```text\n.*?^```$", README, re.MULTILINE | re.DOTALL)
-    assert finding in (ROOT / "docs/guide/checking-a-handler.md").read_text()
+    assert finding in (ROOT / "docs/guide/testing_workers.md").read_text()
