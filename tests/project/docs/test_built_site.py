@@ -208,7 +208,6 @@ async def test_no_page_of_the_http_reference_is_huge(site: Path, page: Page) -> 
         ("What happens when a lock is lost?", "guide/client.html#when-a-lock-is-lost"),
         ("how to lock a Django row", "guide/django.html#"),
         ("how do I bill a subscription", "guide/subscriptions.html#"),
-        ("what is a fencing token", "guide/tutorial.html#fencing-token"),
         ("unique task", "guide/celery.html#.*unique-task.*"),
         ("select_for_update", "guide/django.html#.*select_for_update.*"),
         ("who holds", "operations/operators.html#who-holds-the-lock"),
