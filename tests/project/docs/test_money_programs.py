@@ -78,6 +78,7 @@ WITHOUT_A_PROVIDER = {
     # These only show a call of a lock or of the ledger.
     "docs/guide/client.md": "tests/client/test_page.py",
     "docs/guide/redis-port.md": "tests/coordinator/redis_port/test_clients.py",
+    "docs/operations/contention.md": "tests/project/docs/test_contention_page.py",
 }
 """The pages whose code handles money but has no provider, and so no outcome that could be late, with the test that runs each."""
 
