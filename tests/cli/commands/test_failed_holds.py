@@ -108,7 +108,8 @@ def test_run_once_function_returns_an_operator_set_result_until_the_key_is_reope
         assert re.search(r"in_doubt +\d+ +failed", run("closed", key).stdout)
 
         # An unset shell variable must not reopen the key.
-        assert "not JSON" in resolve(key, token, "--result", "").stderr
+        assert "--result is blank" in resolve(key, token, "--result", "").stderr
+        assert "not JSON" in resolve(key, token, "--result", "ch_1").stderr
         with pytest.raises(holdfast.ResultNotReadable):
             collect()
         assert resolve(key, token).exit_code == 1, "the token of the doubt is outdated"

@@ -256,10 +256,10 @@ async def test_force_release_returns_lowest_valid_fencing_token_and_notifies_old
     A resource that takes this number as its minimum token rejects the old holder and accepts every later one.
     """
     await workers.acquire("k", session=ALICE)
-    for _ in range(2):  # with the token, a repeat is answered as the first time
+    for repeat in ({}, {"is_repeat": True}):  # with the token, a repeat gets the same floor
         body = {"key": "k", "token": 1, **BY_OPS}
         forced = await workers.post("/v1/locks/force-release", body)
-        assert (forced.status, forced.body) == (200, {"released": [1], "floor": 2})
+        assert (forced.status, forced.body) == (200, {"released": [1], "floor": 2, **repeat})
     for _ in range(2):
         renewed = await workers.post("/v1/sessions/renew", {"session": ALICE})
         assert renewed.body == {
