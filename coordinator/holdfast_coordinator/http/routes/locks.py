@@ -156,7 +156,9 @@ class LockHandlers:
         state = (await self._context.node.readable_table()).state
         held = (key for hold in visible_holds_on(state, operation.key) for key in hold.keys)
         prefixes = list_force_prefixes(identity, (operation.key, *held))
-        confined = ForceReleaseWithin(**dict(msgspec.structs.asdict(operation), prefixes=prefixes))
+        fields = msgspec.structs.asdict(operation)
+        fields["prefixes"] = prefixes
+        confined = ForceReleaseWithin(**fields)
         try:
             return await self._context.submit(identity, confined, ForceReleased)
         except Problem as problem:
