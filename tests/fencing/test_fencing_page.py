@@ -15,6 +15,8 @@ import pytest
 from holdfast.stores.memory import store as memory
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "fencing.md"
+TRIGGER = Path(__file__).parents[2] / "examples" / "recipes" / "postgresql-trigger.md"
+"""This recipe continues the page's program."""
 ADDRESS = "postgresql://localhost/payments"
 
 
@@ -47,7 +49,7 @@ def run_page(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(psycopg, "connect", to_the_tests_database)
     namespace: dict[str, Any] = {"__name__": "page"}
     printed, ran, compared = "", 0, 0
-    for language, text in blocks(PAGE.read_text()):
+    for language, text in blocks(PAGE.read_text() + TRIGGER.read_text()):
         if language == "python":
             assert not printed, "what a block prints stands below it"
             output = io.StringIO()

@@ -1,6 +1,17 @@
 """Request hedging: if a node does not respond in time, fail over so that a duplicate request goes to another node.
 
 `hedging.py` decides the timing. The wait methods here return None when a duplicate is due, and `Requester` then sends it.
+
+A renewal's hedge waits at least for a third of the time until its lease is at risk. That is 1.1 s with the default TTL, and never
+more than 5 s. Each further hedge comes sooner, because less time is left.
+
+With three or more endpoints, a client opens one stream at a time to each of them. Its lock calls, renewals and their hedges wait
+for that handshake, which may take 6 s, or 2 s before the client has had a stream. While several handshakes are overdue, the client
+keeps one, and starts the others anew as its hedges return to them. With fewer endpoints, which may be proxies, a hedge takes a new
+connection, because only that can get past a frozen node. Plain HTTP needs a connection for each request in flight.
+
+While acquires wait at a node, the client probes that node every 0.6 s, and moves them to another node if it is silent. Without the
+stream and with fewer than three endpoints, it resends them at growing intervals instead.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ A client's *home* is the first node of its own random order. No client knows the
 
 * A return begins just after a response, which is usually a renewal, so the lease has its whole margin.
 * The client stays where it is until its home has responded and knows a leader. Requests at the old endpoint finish there.
+
+A quiet client returns after 10 to 60 s. Each return within half an hour of the last doubles that time, up to eight minutes. A watch
+chooses its own node, and stays there until that fails.
 """
 
 from __future__ import annotations

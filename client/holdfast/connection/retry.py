@@ -2,6 +2,9 @@
 
 Jitter keeps clients from all retrying at the end of an election. The caller passes in the time and the random number, and
 decides whether a request is safe to retry.
+
+Each step of a call, such as the opening of a session, gets at least 0.25 s, even at the deadline. A call whose process was paused
+until more than 0.5 s past its deadline gets up to 3 s for each remaining step.
 """
 
 from __future__ import annotations

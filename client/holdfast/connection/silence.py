@@ -2,6 +2,12 @@
 
 A timeout alone is no evidence. Time 0: the client's event loop is blocked. Time 1: a heartbeat reaches the socket. Time 2: the
 loop resumes, and runs the timeout before the heartbeat has reached the feed. So an overdue feed gets a few more short waits.
+
+With the default settings, a watch moves to another endpoint within 5 s if its node is frozen, cut off, removed, damaged or about
+two seconds behind the log. A proxy that chooses the same frozen node again adds a second or more each time.
+
+A node sends each idle watch a heartbeat every 1.5 s, which costs no log entry. If `watchers_max` is above 3,000, the period grows
+in proportion, up to 10 s. A watch leaves a frozen node about 2 s after a heartbeat was due.
 """
 
 from __future__ import annotations

@@ -3,6 +3,15 @@
 Celery turns every option of `@app.task` into an attribute, so it accepts any name, and neither `once_lock=` nor a `lock=`
 without `base=` would take a lock. An application may have attributes of its own, though. So a name is refused only if it resembles
 an option of Holdfast, and nothing shows that the application uses it.
+
+These names are checked when Celery binds the task, and when a worker starts:
+
+* `lock_` or `once_` before `timeout`, `blocking`, a misspelled option, or an option that the task lacks or spells differently;
+* a key template under a name such as `locks` or `lock_key`;
+* a distinctive option without its prefix, such as `max_hold`, `recover`, or `transaction` with a session.
+
+A name counts as used if it is a method or property, if the task's function or one of its methods mentions it, or if a base class
+that does not derive from Holdfast's declares it.
 """
 
 from __future__ import annotations

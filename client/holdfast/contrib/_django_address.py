@@ -2,6 +2,20 @@
 
 Invariant: settings that led to a store in an earlier release lead to the same store, because another would lack its records.
 The exception is a `service` that Django ignores, which earlier releases followed only until Django connected.
+
+Only the settings that say where the database is and how to log in are read. Other `OPTIONS`, such as `pool` and `isolation_level`,
+are ignored.
+
+* SQLite: `NAME` or `OPTIONS["database"]`, as a path or a `file:` URI.
+* PostgreSQL: the name, the login, hosts and ports, libpq's options (`service`, `passfile`, TLS, `options`), and `assume_role`.
+  `NAME=None` means the database `postgres` only if a user, password, host or port is set too. `assume_role` is sent as a startup
+  parameter, which PgBouncer refuses.
+* MySQL, MariaDB: the name, the login, host and port or socket, TLS, and option files. `NAME` takes precedence over
+  `OPTIONS["database"]`. `localhost` means TCP, so give a socket by its path. PyMySQL reads an option file if it can parse it, and
+  then only one group, without `!include`. An `SSLContext` is refused.
+
+On MySQL, the server's certificate must come from the given authority. Its host name is checked if the settings ask for that, as
+`VERIFY_IDENTITY` does, or if Django's driver is PyMySQL and `OPTIONS["ssl"]` names the authority without an `ssl_mode`.
 """
 
 from __future__ import annotations

@@ -15,6 +15,10 @@ before the statement that drops or copies it.
 A copy of a store looks like a restored backup, and would pause its grants. Nobody holds a lock in a copy for a worker of
 the test run, so that worker ends the pause before its first call.
 
+A test database is one that has the name in `TEST["NAME"]`, or else a name that begins with `test_`. A mirror has the test database
+of the alias that it mirrors. `--parallel` copies Holdfast's tables only if they exist already, as after a lock in a migration or
+with `--keepdb`. Such a copy logs that it may have lost records.
+
 Mistakes to avoid:
 * Adding a member to `Client` that reads its settings or its thread, without overriding it in `ProjectClient`. That subclass does
   not run `Client.__init__`, and has neither: it passes each call to the client of the current store.

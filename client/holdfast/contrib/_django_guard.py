@@ -8,6 +8,11 @@ A test runner gives a project a test database and a mailbox of its own, but know
 
 So in a test run, a store counts as the real one unless it is in memory, belongs to the test database, or was set by a test.
 
+In a real store, these calls raise `ImproperlyConfigured`: `once`, `payment`, `settle` and `reconcile`, before they connect; a lock
+with `on_unclean="delay"`, `on_unclean="refuse"` or `unclean_on_error`; `resolve`, `force_release`, `import_records`, `change_move`,
+`start_verification` and `end_verification`; and `grant.complete` and `grant.checkpoint`, whose lock stays held until its block
+ends. Any other lock is taken there, creates the store's tables if they are missing, and logs one warning in each process.
+
 Mistakes to avoid:
 * Giving the tests a store in memory without being asked. One wrong guess in production would give a lock two holders.
 * Deciding when the client is made. A project may make it before the runner starts.

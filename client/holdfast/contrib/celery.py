@@ -406,6 +406,23 @@ class LockedTask(_LockingTask):
     Other base classes may come before or after it. The lock is acquired before the task's function starts, and is released after
     the `__call__` of every base class has returned. If the task has written in a transaction that is still open, as one that
     commits in `on_success`, `after_return` or `task_postrun`, the lock lasts until that transaction ends.
+
+    `lock_when_held="ignore"` drops a message with `TaskRevokedError`, although the holder may still fail. It drops a message only
+    for another holder, never for a run of its own: the lease of a killed task outlasts its redelivery, and a retry may arrive
+    before the release. So the message is requeued, within `lock_attempts_max`, if its key is delayed, the store gives no definite
+    answer, or one of these is true:
+
+    * A holder's note has the message's task id.
+    * The broker has marked the message as redelivered, as RabbitMQ and Redis do.
+    * The message is a retry, whoever holds the key.
+    * Its keys have waiters, but no holder.
+    * It has been requeued for one of these reasons before.
+
+    On a cluster, a note lacks the task's id if the task's thread already held another lock. If the broker does not mark its
+    redeliveries either, a redelivery that meets such a note is dropped.
+
+    If the task raises or retries, its hold is failed. The lock has the note `celery task <id>`. A task that returns a coroutine
+    fails with `TypeError`, unless a base class runs that coroutine to its end; the same holds for a `OnceTask`.
     """
 
     lock_when_held: Literal["retry", "ignore"] = "retry"
@@ -562,6 +579,18 @@ class OnceTask(_LockingTask):
     The rules are those of `Client.once`; `lock` names further keys. Other base classes may come before or after this one. Their
     `__call__` runs inside the attempt, so the result is stored only after they have returned. `Client.settle` and
     `Client.reconcile` accept the task itself, and run `once_recover` inside those `__call__` methods too.
+
+    The `__call__` of another base class must call the task's function once, in the same thread. It is skipped for a duplicate, and
+    gets None as the result where `once_recover` finds nothing.
+
+    With `pydantic=True`, Holdfast uses an argument as the message carries it, which is a dict. Only a dotted name, such as
+    `{order.id}`, reads the validated model.
+
+    * With a dotted placeholder in a key, an invalid message fails before any lock is taken.
+    * Duplicates are compared by the dict, apart from dotted paths in `once_payload`. So pass that dict to `settle`.
+    * `once_recover` gets the model if its parameter is annotated with the model's class, or has no annotation and is read by a
+      dotted name.
+    * The stored result is the model as Celery serializes it, including any secret that the model's serializer reveals.
     """
 
     once: str | None = None

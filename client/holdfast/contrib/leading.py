@@ -6,6 +6,18 @@ again; after failed work or a resignation it first pauses so that another proces
 
 The campaign runs in a task of its own, which holds the lock and runs the work, so that the work can re-enter the lock. A shutdown
 is a cancellation of the task that awaits `lead`.
+
+The leadership can end in any task or thread:
+
+* `resign` and a shutdown free the key after the work has ended, so only these let it clean up before a successor can begin. After
+  `resign`, the process stands again in 1 s.
+* `release_lock(leadership.grant)` frees the key at once, and the process stands again in 1 s.
+* After a loss, the key is free at once or when the lease ends, and the process stands again at once.
+* After an exception of the work, the process stands again in 5 s. That includes work that ends its own leadership while it raises
+  or handles an exception, as in a `finally`.
+
+`resign`, a release and a shutdown cancel the work only once between them. A loss or a second shutdown interrupts the clean-up. Work
+that ignores its cancellation keeps the key, and `resign` waits for it. The work has the context variables of the caller of `lead`.
 """
 
 from __future__ import annotations

@@ -42,6 +42,8 @@ class Mutex(GuardedBlock[LockEntry]):
     Any thread may release it, and the thread that acquired it may wait for it again. Until an acquire is released, the same
     object admits no other, even if its lock is lost. As with `threading.Lock`, threads that wait for each other wait for ever.
 
+    Its `grant` has the fence. In your own code, prefer `Client.lock`.
+
     Args:
         client: A client from `connect_sync`.
         key: The key of the lock.

@@ -8,6 +8,9 @@ So the view also locks the *twin* of its *printed key*: the key with the plain t
 arguments have the same twin. The printed key stays locked, because f-strings and workers of release 0.8 take only that one.
 
 Invariant: both are taken in one request, and count as one key wherever the number of keys has a meaning for the program.
+
+`grant.key` and a reader's `fence` are those of the printed key. A call with `reentrant=True` may run inside a lock that has its
+printed keys or its twins.
 """
 
 from __future__ import annotations

@@ -23,6 +23,13 @@ A waiter in line takes the first of these that is free (`_find_free_seat`):
     FIRST           a seat          a holder seat               AWAITING_TURN
     IN_FRONT        a next seat     (one is always free, or else the front is only the first waiter)
     BEHIND_FRONT                    a holder seat               stays IN_LINE
+
+Two kinds of callers need not wait in the client:
+
+* A `once` call with several keys first asks the store, so a duplicate of finished work returns at once. A duplicate of unfinished
+  work gets its result only when it may wait at the store, or at the end of its `wait`.
+* A caller that holds another lock goes ahead to the store, so that a cluster or `memory://` can detect a deadlock. Up to 4,000
+  callers may do so at a time: 200 with `stream=False`, and 32 on SQL and Redis.
 """
 
 import math

@@ -3,6 +3,18 @@
 The modules are small and mostly independent. Begin with `clock.py`, the source of time, and `background.py`, which starts the
 client's tasks. The client runs inside somebody else's program, so several ordinary Python idioms are wrong anywhere in it.
 
+docs/reference/client.md lists what Holdfast touches in a process. These further cases are rare:
+
+* Unless eventlet is installed, `import holdfast` loads `concurrent.futures.thread`, which cannot be loaded after the main thread
+  has ended.
+* An asynchronous client leaves an idle asynchronous generator on each loop, which notices the loop's end. A loop that is left open
+  with only Holdfast's tasks runs once more, at the latest at exit.
+* If an asynchronous client connects to Redis or PostgreSQL by host name after the main thread has ended, it gives the loop a new
+  default executor, because Python has shut the old one down.
+* With `django.test` imported, a call in `atomic()` briefly swaps the connection's `atomic_blocks` to recognize a `TestCase`.
+* On MySQL, `SqlGuard` adds one entry to `connection.info`.
+* If the garbage collector ends a `with` block on one of the client's threads, the lock is released in the background.
+
 Mistakes to avoid:
 * Starting a task or thread directly. It inherits the context variables of the request that happened to start it, and keeps them
   long after that request has ended. Use `start_task` (`background.py`) or `ClientThread` (`threads.py`).

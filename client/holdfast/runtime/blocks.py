@@ -11,6 +11,15 @@ reference to a `partial`, which therefore dies as soon as the call ends. A weak 
 has removed it. A traceback cannot delay the report, because no frame refers to the `partial`.
 
 Invariant: only a *call* of `__exit__` ends a block. One that is dropped, as after `ExitStack.pop_all`, may belong to running work.
+
+Beside the cases in docs/reference/client.md, a signal handler can cause this trouble elsewhere in the client:
+
+* If it raises during a blocking client's first call, in `memory://` under asyncio, or in `MemoryGuard`, an internal mutex may stay
+  locked.
+* If it raises an `OSError`, such as `TimeoutError`, just as redis-py polls its socket, redis-py discards the exception, and the
+  call goes on.
+* If it interrupts the update of a `memory://` table, as a finalizer can too, it can only release locks.
+* If it forks, and the child returns into the interrupted call, that call may raise `ClientClosed` or never return.
 """
 
 from __future__ import annotations

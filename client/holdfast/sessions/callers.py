@@ -13,6 +13,9 @@ lock itself. Such a caller may name a lock only if it has acquired that very one
 
 A caller is a task, or else a thread's job in one `contextvars` context. A thread that is in no pool has one job. A pool's job
 also counts as the earlier jobs of its thread whose context it has inherited, as the `sync_to_async` calls of one request do.
+
+The guard remembers each caller's last 10,000 refused and 1,000 released keys. A pool's thread keeps the arguments of its last job
+that called by key.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ Such a call has a *claim*, which lasts from the delivery of its grant until its 
 The client may learn of the loss only after time 1, so the claim is taken when the grant is delivered, and not before the request.
 
 A signal handler may release a lock, so nothing here has a mutex. Each change is one atomic step, and can be repeated.
+
+While a lost claim holds up calls, the client logs an error about once per TTL, with the worker, and the file and line of its
+acquire. Where a lock object has several uses, as with readers, `release()` ends the caller's own newest, or else a lost one, or
+else the oldest. If the caller has none and its last `acquire()` has failed, it raises `RuntimeError`.
 """
 
 from __future__ import annotations

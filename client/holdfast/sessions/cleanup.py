@@ -2,6 +2,11 @@
 
 The state of a `ClientHold` determines the request. The session tracks the hold until the acknowledgement, so neither a cancelled
 caller nor the end of the session can cause the request to be skipped.
+
+A cancelled task waits for the acknowledgement of its withdrawal for up to 0.4 s, or until it is cancelled again. `asyncio.run` and
+`loop.shutdown_asyncgens()` wait for the remaining withdrawals and releases, until the store has acknowledged none for 0.4 s.
+Whatever is still unacknowledged is sent when the next loop uses the client, or when the client is closed. A withdrawal can be lost
+if the program closes a loop by hand while one of its tasks still waits, or just after cancelling hundreds of waits.
 """
 
 from __future__ import annotations

@@ -13,6 +13,10 @@ An endpoint that does not answer is no evidence, and stays *unconfirmed*:
 
 A session that opens at an unconfirmed endpoint must be at the cluster that the client has used so far.
 `client/typescript/src/connection/agreement.ts` has the same rules.
+
+An endpoint also proves nothing if it refuses the credential or is no node. The client starts without it after two seconds, or after
+half of its remaining `timeout` if that is less, and asks it again at most every ten seconds. Once two endpoints disagree, acquires
+are refused until both lead to one cluster, even while one is down. A cluster that is blocked as `replaced` tells new clients no id.
 """
 
 from __future__ import annotations

@@ -11,6 +11,17 @@ A nested reader passes a waiting writer, so readers must not be able to hand a h
 So a hold admits readers only while its *first use* lasts, or a block runs that has entered during that use.
 
 Like the hold, this state has no mutex. Every change can be repeated, and every loop runs over a copy.
+
+An inner shared lock first asks the store without queueing, and if it is granted, it is a lock of its own. Each permit of a
+semaphore is acquired anew. With the blocking client, a task gets `Deadlock` if the writer waits for another task of its event loop.
+A released grant has no time `remaining()`, unless a transaction has kept or lent its keys.
+
+Three kinds of overlapping readers can still keep a writer waiting until they pause:
+
+* Readers with `reentrant=True` always enter.
+* So do the readers of a key that the caller's transaction keeps.
+* A caller that calls `acquire()` and `release()` of one lock object for each job ends its newest use, so the first one lasts.
+  Release each job's grant instead. Once another task or thread has called that `release()`, the first use counts as ended.
 """
 
 from __future__ import annotations

@@ -8,6 +8,14 @@ is retried for the client's `timeout`. It names the lock's token, so a repeat ca
     "the hold or its session has ended"       False         the same; on evidence of a loss, the block raises `LockLost`
     any other refusal, or no answer in time   False         a warning, and the release goes on in the background
     the caller is cancelled                   (raises)      it goes on in the background, and the caller waits briefly for it
+
+A refused release changes no result or error of `once` and `payment`, which report a loss when they store their result. A release
+does not reveal these two losses:
+
+* Somebody has deleted only the lock's own row from a SQL store. The store then treats the release as a repeat of a successful one.
+  Only a renewal notices that loss.
+* Redis has restarted while code under an asynchronous lock kept its event loop from running. The first try of the release then
+  fails on the dead connection. When the second try is refused, the client cannot rule out that the first one has released the lock.
 """
 
 from __future__ import annotations

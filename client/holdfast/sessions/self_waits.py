@@ -9,6 +9,18 @@ The call is refused at once only if its wait could not end. Another task or thre
     is any other                                             refused    waits            refused, since it might never end
 
 Two shared locks may fit together, so the store decides about those.
+
+With `reentrant=True` and the blocking client, tasks that the holder has started since the grant may enter the lock. A wait for the
+release of a lost lock is refused if that lock's own acquirer passes `wait=None`, or if a blocking call would stop the acquirer's
+event loop.
+
+A lock from `wait_for(lock.acquire())`, `gather` or `create_task` belongs to the task that called `acquire`: that task may release
+it, and enter it again. But such acquires may be concurrent, and must exclude and wait for each other. So one of them never enters
+its task's locks with `reentrant=True`, and is not refused for them. The task can likewise wait for such a lock, with `wait=None`
+too, unless one of its blocks has entered it.
+
+A cluster does not connect such a wait, or the lock that it brings, with the caller's older locks. So it detects no deadlock that
+needs both.
 """
 
 from __future__ import annotations

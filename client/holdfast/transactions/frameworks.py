@@ -22,6 +22,14 @@ therefore follows two rules.
    as when the ROLLBACK of a closing session fails. So each `observe` returns a poll, which depends on no such event.
 
 `tests/transactions/generated/` holds the watchers against these rules with generated transactions.
+
+Keys are free within about a second after the block and the transaction have ended, with three exceptions. The keys of a call
+without a result wait for a `Connection` that stays open after its commit. If Django's commit meets a lost connection, the keys can
+wait for the end of the request, or for two lease renewals. If a handler returns while another task closes its session, its keys
+wait for a lease renewal.
+
+A cancellation during a release replaces an exception that is already being raised. With several databases, the message of Django's
+`LockLost` names the one that has committed.
 """
 
 from __future__ import annotations

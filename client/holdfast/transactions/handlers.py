@@ -1,6 +1,24 @@
 """Tells the watchers of SQLAlchemy which handler the current code runs under, so that its result can wait for what it writes.
 
 The watch is listed in the handler's `contextvars` context, so child tasks, `to_thread` and SQLAlchemy's greenlets see it too.
+
+The result is stored when each transaction that was open at the handler's return has committed. These cases are less obvious:
+
+* DDL on MySQL or MariaDB commits the rows early: the result still waits for the framework's commit.
+* A `Session` uses a `Connection` that has its own transaction: the result waits for that transaction too, even if the session
+  closes without a commit. It is stored at that commit, or about 0.1 s later if the connection is asynchronous or the program keeps
+  its `Transaction` object. The end of a later transaction of the session that has only read, as for `return row.id` after
+  `commit()`, changes nothing.
+* The call is made in a session's `after_commit` listener: the result is stored before `commit()` returns. If the session then has
+  unflushed objects, which this commit cannot store, the key is in doubt, with a warning.
+* The call is made after a failed flush or commit and before `rollback()`, in an `after_rollback` listener, or in an `atomic()` that
+  must roll back: the key is in doubt, because the transaction can store nothing, and a warning says so. If the handler does not use
+  the session, pass `transaction=False`.
+* The handler calls `remove()` of its scoped session, and goes on with a new session: the result waits for the new session's
+  transaction. Changes from before `remove()` are lost, and the key is done without them.
+* In the same transaction, `settle` of a payment runs `find`, and raises `InDoubt` if the outcome has changed.
+* A session may have begun a transaction by itself for a read, as for `return row.id` after a commit. If the call has not written in
+  it, the result is stored at once.
 """
 
 from __future__ import annotations

@@ -8,6 +8,35 @@ A lock that ends with its block does not protect rows that commit later:
 
 A plain lock is kept only by a transaction that writes under it (`uses.py`). With `transaction=`, each transaction that is open when
 the block begins or ends is a user of the hold, and of the holds whose keys it has borrowed, whether or not it has written.
+
+The end of a transaction is the framework's end of the outermost one, and not a `COMMIT` or `ROLLBACK` in raw SQL. So:
+
+* After a commit or rollback inside the block, the keys stay held for the rest of the block. A new transaction keeps them if it
+  writes, or if the option names it.
+* After `remove()` of a named scoped session inside the block, the new session's transaction keeps the keys too, unless it has only
+  read. The thread or task that acquired the lock must then also end the block, and `transaction` should be the scoped session
+  itself. Inside that block, the new session cannot take the same keys again.
+* A `Connection` with `AUTOCOMMIT` keeps no lock if its driver shows that no transaction is open. A session keeps the lock until it
+  commits or closes.
+
+The keys belong to the transaction. What happens to a further request for them depends on who makes it:
+
+* The same transaction, in a nested or a later block: only the keys that it lacks are requested. The others keep the options of
+  their first acquire, such as `max_hold`. Exclusive keys get the newest fence, so write with the newest grant's.
+* The same transaction, in another mode: an exclusive hold covers every mode. A shared hold cannot become exclusive, which raises
+  `NotAcquired`. A transaction has one permit of a semaphore.
+* A lock without `transaction` on the same thread or task, after the block: it shares the transaction's lock, whose `ttl`,
+  `max_hold` and callbacks stay in force. It does so even for a second open session, which cannot see the first one's rows.
+* A lock that names another transaction, on the same thread or task: it raises `NotAcquired`, because it would wait for itself.
+* The same session, from another thread or task: it waits like any other caller, unless `transaction` names the session.
+* The same Django transaction, from another call of `sync_to_async`: it shares the transaction's lock, unless it passes
+  `transaction=False`.
+* The same transaction, through another client: it waits like any other caller, and so for itself. In Django, `wait=None` then ends
+  after 30 s with `Deadlock`.
+
+Under pytest, the limit of 30 s for `wait=None` also applies to a wait for a key that a transaction of the same client keeps.
+
+`transaction=True` is refused if Django is not configured, or the only open transaction is that of a SQLAlchemy argument.
 """
 
 from __future__ import annotations

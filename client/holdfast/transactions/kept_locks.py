@@ -5,6 +5,12 @@ Invariants:
 * After the block, a hold refers to its transaction only weakly, so an abandoned transaction frees the keys when it is collected.
 * A transaction that ends without a commit fails the hold. The exception is one that has only read after a commit in the block, and
   is then closed: by default, reading any attribute after a commit begins such a transaction.
+
+A close after that read ends the hold cleanly only if it is certain, without a query, that no work is lost. So the hold is failed
+after a statement that writes, fails or may write, after a change of an object, after a rollback or a lost connection, and after an
+exception that leaves the block or the `with` statement of a blocking session. After the block, the watcher misses a `delete()` that
+is never flushed, an exception that was already handled, and an exception before the closing of an `AsyncSession`. The `close()` of
+a `Connection` looks like its rollback, and always fails the hold.
 """
 
 from __future__ import annotations

@@ -7,6 +7,11 @@ its end. MySQL reports nothing, so a failure has to be remembered from the start
     time 0  the body inserts its booking
     time 1  its next statement is the victim of a deadlock, which rolls the booking back. The body catches the error and returns
     time 2  the application commits, and MySQL confirms the commit of an empty transaction
+
+A statement is judged by its text, and in doubt counts as a write. The text of a `CALL`, or of a `SELECT` of a function, does not
+show what it does. So Holdfast asks PostgreSQL or SQLite whether the transaction has written. On other databases, such a statement
+counts as a write unless it selects only common built-in functions. A statement that is neither text, `bytes` nor an object of
+`psycopg.sql` always counts as a write.
 """
 
 from __future__ import annotations

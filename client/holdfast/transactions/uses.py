@@ -12,6 +12,11 @@ A change that is not flushed is no statement, so a watcher may also add a check 
 
 A lost lock still covers its block, so that no transaction in which the block writes can commit. But the caller of `acquire_lock` or
 `acquire()` may have passed its lock on, or be letting it run out. So a lost one covers only the transactions that met it in time.
+
+A write in autocommit mode keeps nothing, and neither does a worker that is forked under the lock. Without a block, the acquire
+counts as the beginning and the release as the end. So `release_lock` returns True at once, and leaves the key to the transaction. A
+lock with `reentrant=True` on a key of the handler in which it runs is released with the handler's keys instead. If the handler's
+call returns without waiting for the transaction, an error is logged.
 """
 
 from __future__ import annotations

@@ -16,12 +16,13 @@ if TYPE_CHECKING:
     import pytest
 
 GUIDE: Final = Path(__file__).parents[3] / "docs" / "guide"
+RECIPES: Final = Path(__file__).parents[3] / "examples" / "recipes"
 
 Edit = tuple[str, str]
 """A text of a program, and its replacement."""
 
 
-def read_blocks(page: str) -> list[str]:
+def read_blocks(page: str | Path) -> list[str]:
     return re.findall(
         r"^```python\n(.*?)^```$", (GUIDE / page).read_text(), re.MULTILINE | re.DOTALL
     )
@@ -44,12 +45,13 @@ def import_program(source: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 
 def run_tests_of_page(page: str, folder: Path, *edits: Edit, **environment: str) -> str:
-    """Write each block that begins with a file name into `folder`, run pytest there, and return its output.
+    """Write the files of `page` and of the recipe with its tests into `folder`, run pytest there, and return its output.
 
     Each edit changes the blocks that have its text. The environment names a database and a store, as a developer's shell does,
     and the page's tests must touch neither.
     """
-    for block in read_blocks(page):
+    tests = RECIPES / page.replace(".md", "-tests.md")
+    for block in read_blocks(page) + read_blocks(tests):
         if name := re.match(r"# (\w+\.py)\n", block):
             fitting = [edit for edit in edits if edit[0] in block]
             (folder / name[1]).write_text(apply_edits(block, *fitting))

@@ -35,7 +35,7 @@ pytestmark = pytest.mark.sampled("sqlalchemy_url")
 
 PAGE = "fastapi.md"
 KEY = "users/1"
-PROGRAM, *_, ASYNC_VIEW = read_blocks(PAGE)
+PROGRAM, ASYNC_VIEW = read_blocks(PAGE)
 
 PATIENT = ("WAIT_SECONDS = 5", "WAIT_SECONDS = 50")
 STORE_IN_DATABASE = ('f"memory://{uuid4()}"', 'os.environ["DATABASE_URL"]')

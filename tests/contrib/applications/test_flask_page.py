@@ -37,7 +37,7 @@ pytestmark = [
 
 PAGE = "flask.md"
 KEY = "users/1"
-PROGRAM, _ = read_blocks(PAGE)
+(PROGRAM,) = read_blocks(PAGE)
 LOGIN = {"name": "ann", "password": "secret"}
 
 PATIENT = ("LOCK_WAIT_SECONDS=5", "LOCK_WAIT_SECONDS=50")

@@ -1,4 +1,19 @@
-"""Tests that no further module of the client reads stack frames."""
+"""Tests that no further module of the client reads stack frames.
+
+The client reads frames only for these purposes:
+
+* to tell the jobs of a thread pool apart;
+* to name the file and line of a worker that has not released its lost lock;
+* to find the classes that the string annotations of a handler name, among the local variables around it;
+* to ignore an exception that a handler's caller had caught before, when it looks for a timeout behind an exception;
+* to recover a stored msgspec `Struct` whose `__post_init__` has raised;
+* to count `sys.exit(0)` in a signal handler as failed work;
+* to tell a signal handler's exception from a socket's;
+* to notice a finalizer or signal handler that has interrupted the table of `memory://`;
+* to point a `RuntimeWarning` at the user's line;
+* to warn of `hf.lock(key)` on a line of its own, and to report a missing `await`;
+* to make a handler's SQL statements fail in `check_handler`.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +47,7 @@ MODULES = {
     "holdfast/stores/redis/direct_connections.py",
     "holdfast/testing/checker/databases.py",
 }
-"""The modules that read frames, which docs/reference/client.md describes. CONTRIBUTING.md allows no new ones."""
+"""The modules that read frames. CONTRIBUTING.md allows no new ones."""
 
 
 def list_names(node: ast.AST) -> list[str]:

@@ -2,6 +2,20 @@
 
 The first scenario has no fault, and discovers the calls that the handler makes. Each possible fault at each call then gets a
 scenario. Many scenarios end in the same state, so only one per state is extended with further steps and a second fault.
+
+docs/guide/testing_workers.md has the main rules that a handler must keep. These are their details:
+
+* Any number of consecutive `later` functions may run between two lookups, so `book` may get `Reversed` without `Paid`.
+* After a change at the provider or a loss of Holdfast's records, the books may differ from the charges until the next lookup. If
+  the records are lost before a booked refund is sent, they may differ until the handler is called again.
+* If a payment gets an outcome when nothing fails, a fault must not leave it processing for ever. An example is a kill between the
+  request that creates a payment and the request that captures it.
+* `find` must return the same kind of outcome as the handler, and the same reference, until the provider changes the payment. The
+  check also calls the handler and `find` with invented ids.
+* A handler with a lookup must not move money again after its record has expired or was lost in a restore. Any other handler is
+  refused with `RecordsLost` after a restore, which is no finding.
+* After an expiry, a handler with `verify=False` and a `recover` that returns `NOT_DONE` is reported if it moves money again,
+  because `verify=True` would prevent that. A handler without `recover` is not tried then.
 """
 
 from __future__ import annotations

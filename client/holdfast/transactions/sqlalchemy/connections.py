@@ -12,6 +12,9 @@ rollback only beforehand, so one that the caller owns needs other signs:
 
 A commit is refused if one of its locks is known to be lost. SQLAlchemy then forgets the transaction without a ROLLBACK, and the
 pool's next user would commit its rows. So the driver's connection is rolled back first.
+
+A poll releases the keys about 0.2 s after the end, and stores a result about 0.1 s after the commit. The second phase of a
+two-phase commit is not refused for a lost lock.
 """
 
 from __future__ import annotations

@@ -8,6 +8,16 @@ An expired attribute of a detached object cannot be read. A lock alone must not 
 
 So an object that leaves its session gets back the values that only Holdfast has expired. Whatever else would have expired or
 replaced such a value, such as a commit or an UPDATE, makes this module forget it.
+
+The old values also come back if a plain lock ends with its block and has expired at most 32 objects. A program can notice an expiry
+in these ways:
+
+* As after a commit, `vars(obj)` and SQLModel's `model_dump` lack the expired attributes, and a collection that `contains_eager` has
+  filtered is loaded whole.
+* An assignment to an expired attribute has no old value in its history. Other threads must not read expired objects, because that
+  uses the session.
+* Reading an object whose row is gone raises `ObjectDeletedError`, or `DetachedInstanceError` in an `AsyncSession`. Its primary key
+  stays readable, so build keys from that.
 """
 
 from __future__ import annotations

@@ -4,6 +4,16 @@ A write belongs to the session that uses its connection, or else to the connecti
 
 A session may work on a connection of the caller. Its commit then stores nothing, so the result waits for the connection. The
 exception is a commit inside the handler while pytest runs a test: that connection is a fixture's, and never commits.
+
+Under a fixture that binds every session to one connection:
+
+* A later request on that connection can take the same keys again, and a duplicate call of a handler returns the first result.
+  Holdfast finds the connection in the session's `bind` or `binds`, or by calling its `get_bind()` without arguments.
+* A result is lost if the session closes after a statement that may write and was not committed. The database cannot tell that
+  statement from the test's earlier writes, so end such a request with `commit()`. On PostgreSQL, a read after the handler's
+  `commit()` has the same effect if the fixture has both `create_savepoint` and a `begin_nested()` of its own. It needs only the
+  first.
+* A request on another thread gets `NotAcquired` for a key from an earlier call's option `lock`, unless its lock names the session.
 """
 
 from __future__ import annotations

@@ -8,6 +8,18 @@ SQLAlchemy calls the listeners of an event by iterating over a list that must no
 
 No caller can be waiting inside an empty list. Each event has one list for the class and one for each object, so a listener goes to
 a list that is still empty. SQLAlchemy offers no safe way to add to any other, which therefore is only the last resort.
+
+If the application listens on a class or a `sessionmaker`, Holdfast listens on each session or engine, and the other way round. In
+two cases no empty list is left, and a running listener can fail:
+
+* The application listens to both `after_begin` and `after_transaction_create` on session classes or a `sessionmaker`. A listener
+  for the latter can fail when watching begins.
+* It listens to the same event on a class and on one of its objects. A listener can fail when watching begins, or at the first use
+  of that session, engine or pool after it.
+
+If the application listens to `after_begin` or `after_transaction_create` on a class, Holdfast at first asks the garbage collector
+for the sessions that already exist. It misses those from before a `gc.freeze()`, whose next transaction can then count as older
+than the listeners.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ grant. So the listener for `refresh` is added in advance, and none is needed for
 
 No event reports `set_committed_value`, or a `merge(load=False)` onto an object that the session has. In a large session, a value
 that the application gives to an expired object in these ways therefore stays, like one that it has assigned.
+
+A session counts as large if it has more than 200 objects.
 """
 
 from __future__ import annotations

@@ -11,6 +11,16 @@ in use elsewhere, so its first ORM query under the lock reloads it. If it has ch
 
 A reload neither flushes nor discards a change. `expiry.py` serves blocking sessions, and `refreshing.py` the attributes that cannot
 load on access.
+
+A re-entry and a key that the transaction keeps already reload nothing. Further limits:
+
+* An object with a version counter and an unflushed change is not reloaded, because its flush finds the conflict. The flush also
+  checks the old version of one that you assign to without reading it.
+* On MySQL and MariaDB, a query would end a `yield_per` result early. So a session in the middle of one is reloaded only by its next
+  query.
+* In an `AsyncSession`, an object whose row is deleted leaves the session. No other task may begin to use an idle `AsyncSession`
+  during the grant.
+* Each grant reads all loaded `lazy="raise"` attributes of a blocking session.
 """
 
 from __future__ import annotations

@@ -10,6 +10,22 @@ COMMIT and ROLLBACK, and on asyncpg it would hide a loss that the question has m
     time 0  the question finds the connection lost, and the adapter forgets its transaction
     time 1  the application commits. The adapter knows of no transaction, so it sends nothing and reports success
     time 2  the application's rows are gone without an error, and the pool has a dead connection
+
+The listeners change no statement. On MySQL and MariaDB, they may ask for a connection's isolation level, and for its counts of
+changes if a session joins it in a savepoint. On PostgreSQL, Holdfast may ask whether a transaction or a savepoint has written, or
+whether it has failed. With drivers that cannot report a failed transaction, such as asyncpg, it sends `SELECT 1` before the commit
+of a result. SQLAlchemy's log and listeners see that query.
+
+On asyncpg these queries follow the engine's settings for prepared statements. If one has found the connection lost there, Holdfast
+also sends `SELECT 1` before the commit or the rollback, so that the application gets the error.
+
+Trouble during such a query has nearly the same effect as during one of the application's:
+
+* If the query aborts the transaction, as it does without the right to read `pg_locks`, its error is raised.
+* A cancellation discards the connection, also for other tasks of the session. The query bypasses the session, which learns of that
+  only at its next statement or commit.
+* If the connection is lost, the application's next statement can raise `InterfaceError`: on asyncpg instead of its base class
+  `DBAPIError`, and in Django on psycopg2 instead of `OperationalError`. A `handle_error` listener sees the driver's second error.
 """
 
 from __future__ import annotations
