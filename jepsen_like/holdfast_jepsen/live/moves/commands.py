@@ -92,7 +92,7 @@ class Operator:
             command.send(signal.SIGKILL)
             await command.expect(0, -signal.SIGKILL)
         if interruption.calls_off:
-            await self._call_off()
+            await self._call_off(0, REFUSED)
 
     async def finish_move(self, target: WatchedStore) -> None:
         """Run the move to its end."""
@@ -118,7 +118,7 @@ class Operator:
         thaw = loop.call_later(FREEZE_SECONDS_MAX, command.send, signal.SIGCONT)
         try:
             if calls_off:
-                await self._call_off()
+                await self._call_off(*OVERTAKEN_CODES)
             else:
                 async with self._start_move(target) as second:
                     await second.expect(*OVERTAKEN_CODES)
@@ -127,9 +127,9 @@ class Operator:
         command.send(signal.SIGCONT)
         await command.expect(*OVERTAKEN_CODES)
 
-    async def _call_off(self) -> None:
+    async def _call_off(self, *codes: int) -> None:
         async with self._start("unseal", self._source.url, "--operator", OPERATOR) as command:
-            code = await command.expect(0, REFUSED)
+            code = await command.expect(*codes)
         stage = await self._source.read_stage()
         if code == REFUSED and stage != "left":
             raise CommandFailed(f"failed command: `unseal` refused a source at the stage {stage}")

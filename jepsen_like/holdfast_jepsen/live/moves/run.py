@@ -20,6 +20,7 @@ from collections import Counter
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Final
 
+import holdfast
 from holdfast_jepsen.checker import moves
 from holdfast_jepsen.checker.moves import SOURCE
 from holdfast_jepsen.history.payments import DECLINED, PENDING, PREFIX
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    import holdfast
     from holdfast_jepsen.checker.lost_grants import Call
     from holdfast_jepsen.live.moves.plan import Plan
     from holdfast_jepsen.live.moves.stores import WatchedStore
@@ -101,7 +101,7 @@ class MoveRun:
         self._stores_of_workers: dict[str, str] = {}
 
     async def execute(self) -> Result:
-        """Return the result. A run whose servers or workers do not get ready is unknown."""
+        """Return the result. A run whose servers or workers do not get ready, or whose store does not respond, is unknown."""
         self._directory.mkdir(parents=True, exist_ok=True)
         try:
             async with self._stack:
@@ -109,7 +109,7 @@ class MoveRun:
                 await self._move()
                 await self._work_on_both_stores()
                 await self._finish()
-        except Unavailable as error:
+        except (Unavailable, holdfast.Unreachable, holdfast.UnknownOutcome) as error:
             self._result.doubts.append(str(error))
         except CommandFailed as error:
             self._result.violations.append(str(error))
@@ -192,6 +192,10 @@ class MoveRun:
             await self._add_target()
 
     async def _work_on_both_stores(self) -> None:
+        early = _name_early_worker(self._target)
+        await self._require(
+            "the target granted nothing", lambda: any(it.hold for it in self._list_calls(early))
+        )
         sent = [
             self._shop.send_to(FORGOTTEN, CUSTOMERS[number % len(CUSTOMERS)])
             for number in range(FORGOTTEN_ORDERS)
