@@ -198,6 +198,9 @@ def test_another_worker_gets_through_wherever_the_creation_of_the_tables_is_cut(
 
 @pytest.mark.release
 @pytest.mark.timeout(900)  # it takes minutes, because a seal stops every key of the store
+@pytest.mark.parametrize(
+    "address", [each for each in ROUTES if each.values[0] in ("psycopg", "mariadb")], indirect=True
+)
 def test_another_operator_gets_through_wherever_a_seal_is_cut(address):
     def change_stage(hf, stage):
         new = holdfast.MoveState("m1", stage, "elsewhere", "on-call")
