@@ -1,6 +1,7 @@
 """Tests of the blocking client under seeded interleavings of its threads and event loop, also with planted bugs.
 
-`HOLDFAST_TEST_THREAD_SEEDS=20000` tries more seeds.
+`HOLDFAST_TEST_THREAD_SEEDS=20000` tries more seeds. Seeds from 500,000 lose locks of `acquire_lock` on one key, and seeds from
+1,000,000 take locks with `transaction=`.
 """
 
 import os

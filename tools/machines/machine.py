@@ -1,6 +1,8 @@
 """Machines with systemd as PID 1, on a private network without a route to anywhere else.
 
 A machine is a set of namespaces on the host's kernel. Its disk is an overlay on a base file system, which is only read.
+
+The machines use only version 2 of control groups. That is tested on a host with the hybrid layout, but not with the unified one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""The stages of `make machines`. Each begins with the cluster that the one before has left."""
+"""The stages of `make machines`. Each begins with the cluster that the one before has left.
+
+* The previous release installs from its own bundles, on Debian's Python 3.11, and serves.
+* An upgrade is refused, and changes nothing, until the machine has the Python of this tree.
+* Under load, no call fails or runs twice, and a held lock is kept: through upgrades and rollbacks with pip and with bundles, a
+  rise of the format level, a rebuilt wheel, and the repair, reboot and replacement of a machine. The new one is behind NAT.
+* A bad wheel, a bad configuration, an older wheel, or an upgrade beside a stopped node leaves the node's process running.
+* The bundle of another machine is refused, and the machine's users, files and releases stay as they were.
+* After a backup, the loss of all machines and a restore, finished `once` keys stay finished, and fences rise.
+"""
 
 from __future__ import annotations
 

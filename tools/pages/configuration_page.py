@@ -164,7 +164,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "snapshots.scrub_seconds": SettingDoc(
         "s",
         ValueRange(1, bounds.SCRUB_SECONDS_MAX),
-        "Time between two [scrubs](../internals/storage.md#damage) of the node's record store. "
+        "Time between two [scrubs](../internals/engine.md#damage) of the node's record store. "
         "Each is paced to finish within half of this interval.",
     ),
     "history": SettingDoc(

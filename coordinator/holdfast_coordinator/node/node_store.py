@@ -1,6 +1,6 @@
 """Access to a node's record store, the RocksDB databases that hold state such as stored results and the event history.
 
-Each snapshot has an immutable copy of the record store, called a generation (docs/internals/storage.md). Damaged history is not
+Each snapshot has an immutable copy of the record store, called a generation (docs/internals/engine.md). Damaged history is not
 fetched from a peer but salvaged: the next snapshot rebuilds it from the readable events (record_store/history_salvage.py).
 """
 

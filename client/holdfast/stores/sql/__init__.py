@@ -11,6 +11,7 @@ functions and under `TYPE_CHECKING`. `lint-imports` and tests/client/test_import
 | `postgresql/`, `mysql/`, `sqlite/` | what is particular to one database. `DIALECTS` loads one by its name |
 | `store.py`, `presence.py` | the entry points: the store, and the commands' probe for an existing store |
 | `first_tries.py`, `recovery.py`, `sweeping.py` | which transaction runs, and when |
+| `call_batches.py` | how the ready calls of one client come to share a transaction |
 | `runner/` | how a client runs a transaction: retries, checks of the tables, threads, kept connections |
 | `calls/` | the transactions |
 | `rows/` | the reading and writing of each table, inside a transaction |

@@ -12,6 +12,10 @@ Invariants:
 
 A client learns of a seal from the error of a trigger. It then checks the store as after a lost connection, and keeps the finding
 (`markers.CHECKED_SEAL`), so that its acquires read the row and store a refusal. A store that is not sealed costs a grant nothing.
+
+The triggers do not see every call. The look of a duplicate writes nothing, so it reads the row. `resolve` and an import read it
+with a shared lock; a `resolve` of 0.8.0 does not, and is not refused. A hold that is put back in a pause gets past the triggers,
+because its request is first written with the state `restored`.
 """
 
 from __future__ import annotations

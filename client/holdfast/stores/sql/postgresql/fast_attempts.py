@@ -8,6 +8,13 @@
 The client decides with the functions of the general transactions, on rows that it has read without a lock. The server then writes
 if those rows are unchanged (`attempt_statements.py`). No transaction is open between two round trips, so the calling thread can
 stop anywhere. A connection to a pooler declines, because the second round trip might reach another session of the server.
+
+The general transactions serve the rest:
+* An acquire whose key has a row but no result, which has `lock=` keys, or which reopens its key.
+* A mark whose record has payloads of an earlier attempt, a completion whose key has a waiter, and either after a pause.
+* Asynchronous clients, `max_connections`, and calls that overlap with another call of the same client.
+* A client's first calls, until all threads of the store have started. And the first step after the borrowed connection has gone
+  back to the pool, as it does once a second.
 """
 
 from __future__ import annotations

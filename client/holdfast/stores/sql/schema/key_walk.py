@@ -8,6 +8,15 @@ Such an index would slow every grant and release. So there are two ways to a pag
 
 A planner cannot tell which is shorter. A search therefore walks in growing steps, and between them counts whether the other index
 has fewer candidates than the next step has rows. No statement has a choice of plans (`lookups.py`).
+
+A release leaves its session in the key's row, so that it changes no index. The sweep clears that session once the key has not been
+granted for a whole round. It locks 50 rows at a time, so an acquire of one of them waits up to 5 s for a sweeper that freezes.
+
+These costs remain. `tests/stores/sql/test_listing_plans.py` counts the work of each listing.
+* A listing of locks passes the keys that live sessions have released in about the last two minutes, and reads all live sessions.
+  With more than 1,000 of them, MariaDB may pass all keys. PostgreSQL passes the index entries of cleared rows until a vacuum.
+* Pending keys have no index, so a page of them tests a bounded number of open keys.
+* A listing of all closed keys passes the results that have expired since the last sweep.
 """
 
 from __future__ import annotations

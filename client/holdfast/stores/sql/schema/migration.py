@@ -8,6 +8,11 @@ Invariants:
 * `holdfast_records` is created in the transaction that checks for lost data, because a missing one may have been dropped.
 * All workers wait behind an ALTER TABLE that waits for a long transaction. So one client tries at a time, and gives up soon. It
   then keeps its turn for a pause, in which the workers run, however many clients want to migrate.
+
+A role that may not write an added table is refused too, because it could otherwise get a lock that it cannot renew.
+
+The index `holdfast_records_due` is not part of the migration. It only saves time, building it can take an hour, and on MySQL that
+looks like a restore. A listing scans without it.
 """
 
 from __future__ import annotations
