@@ -2,6 +2,7 @@
 //
 // A busy client opens a stream (stream/stream.ts) to its node, which is a fast path for the first try of a request. Everything
 // else is plain HTTP. So no renewal queues behind other requests, and no retry or hedge shares the fate of the try before it.
+// An acquire that may wait uses plain HTTP too, because a node withdraws its waiter as soon as that connection closes.
 
 import * as http from "node:http";
 import * as https from "node:https";
