@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from signal import SIGCONT, SIGSTOP
 
@@ -18,6 +17,7 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="session"),
 ]
 
+POLL_MS = 2000
 TWO_HOURS_AGO = re.compile(r", 2 h (\d min )?ago")
 STORE_DOWN = {"status": 503, "json": {"code": "store_unavailable", "detail": "it has stopped"}}
 RECORD_TEXTS = """() => {
@@ -42,11 +42,6 @@ async def leave_in_doubt(client, key):
 
 async def open_screen(page, route):
     await page.evaluate("route => { location.hash = route }", route)
-
-
-async def stop_time(page):
-    """Stop the page's clock, so that only the test lets its time pass."""
-    await page.clock.pause_at(await page.evaluate("Date.now() / 1000") + 1)
 
 
 async def test_screens_keep_their_age_and_last_state_while_the_store_is_down(address, page):
@@ -84,14 +79,12 @@ async def test_screens_keep_their_age_and_last_state_while_the_store_is_down(add
 async def test_store_that_hangs_is_stale_within_two_polls(address, page):
     async with Workers(address) as workers, serve(address) as console:
         await workers.hold("the holder", "held")
-        await page.clock.install()
+        await page.clock.install(time=0)
+        await page.clock.pause_at(3600)  # so that every answer comes at once, on any machine
         await page.goto(console.link())
         await expect(page.locator("tbody")).to_contain_text("alive")
-        is_asked = asyncio.Event()
-        await page.route("**/v1/**", lambda route: is_asked.set())  # and never answered
-        await is_asked.wait()
-        await stop_time(page)
-        await page.clock.run_for(2000)
+        await page.route("**/v1/**", lambda route: None)  # never answered
+        await page.clock.run_for(2 * POLL_MS)
         await expect(page.locator(".state")).to_contain_text("no response")
         await expect(page.locator("tbody")).to_contain_text("unknown")
 
