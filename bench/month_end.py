@@ -11,6 +11,10 @@
 
 The run fails if it misses a target: the books disagree, a lock is lost, a doubt at the healthy provider waits a minute after it
 is due, the idle CPU time doubles, or an unbounded batch has less than 0.8 of the best semaphore's rate.
+
+One run of each store on two cores, with 20,000 debits due, lookups of 0.1 s, charges of 0.2 s, and the provider back 90 s after
+the batch: three nodes have booked all after 134 s, and PostgreSQL after 201 s. The reconciler peaks at 51 and 79 MiB, and a node
+at 458 MiB. Without faults, a batch of 100,000 runs at 866 and 306 payments a second.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@
 #   docker compose -f deploy/compose/compose.yml exec n1 holdfast found --endpoints http://n1:7601   # once; lost volumes need a restore
 #   HOLDFAST_ENDPOINTS=http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603 holdfast status
 # Grafana: http://127.0.0.1:3000. Prometheus: http://127.0.0.1:9090.
+#
+# For five nodes, uncomment n4 and n5 in cluster.yml, add them to prometheus.yml, and run these commands. Their ports are 7604 and 7605.
+#   docker compose -f deploy/compose/compose.yml --profile five up --wait
+#   holdfast members apply --config deploy/compose/cluster.yml --endpoints http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603
 name: holdfast
 
 x-node: &node

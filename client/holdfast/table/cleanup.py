@@ -10,14 +10,30 @@ Invariants while the table is behind:
   Only a *crowded* key, which has very many ended shared holds, takes several entries. Meanwhile an acquire may wait for the key or
   join its readers, and any other operation is told to try again. The key is then cleaned up first,
   and its first waiter does not time out.
-* From format level 12 on, the time of a cleanup changes no answer (`shared_ends.py`). The exceptions are listed in
-  docs/operations/sizing.md.
+* From format level 12 on, the time of a cleanup changes no answer (`shared_ends.py`). The exceptions are listed below.
 * The ended holds of a key with many readers are found through an index (`readers.py`).
 * An operation that reaches a small limit of holds, sessions or Redis keys first makes room under it (`limits/room.py`).
 * Keys with waiters do not wait for their turn: every entry also goes through the waiters, and cleans up what blocks them.
 * The other records are cleaned up oldest first, as far as `State.cleanup_allowance` reaches. Every key that is cleaned up reduces
   that balance. Time raises it slowly, and so does each key that an operation asks for, which makes room at a limit. Most of it
   comes from the leader's `CleanUp` operations, because only a node knows how fast its snapshots can store the results.
+
+What the time of a cleanup can change:
+* Events and listings. Watches, the history, listings of closed keys and `reconcile` see the end of a hold only at its removal. So
+  the ends of one key's shared holds can appear out of order; the `held_ms` of each event is exact.
+* Ages. The age of a doubt begins at the removal. A key's new idempotency key does not expire while the key awaits its removal.
+* Limits. A key that awaits its removal counts in the metrics, in the cluster's own limits, and in quotas and Redis limits above
+  5,000. Which old records a limit evicts can differ too.
+* Waiters. Among thousands of waiters, one may get its answer some log entries later. It then learns of the holds that have ended
+  meanwhile too. A waiter of an ended session counts in its queue until its removal. A deadlock behind thousands of ended readers
+  may end in a timeout.
+* Fences. A reader that has waited, or that joins a crowded key, can get the same fence as readers that have ended. That is safe,
+  because no writer has held the key in between.
+* Crowded keys. If the ended shared holds of one key have over 2,048 keys together, they are removed in portions. Meanwhile, an
+  acquire can only wait for that key or join its readers, with their `limit`. Other operations get 503 `overloaded` (`LOADING` on
+  the Redis port), which clients retry. So do a reader with `require_clean`, and a semaphore's acquire without a wait. The first
+  waiter gets its answer only afterwards, even if its wait ends earlier.
+* Redis listings. A Redis transaction or script that lists keys and also writes cannot succeed before the cleanup has ended.
 """
 
 from __future__ import annotations

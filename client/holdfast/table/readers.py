@@ -7,6 +7,10 @@ A renewal must stay cheap too. So a *wide* session, which holds more than two su
 share (`wide_readers.py`).
 
 The index is derived. Replicas may differ in which keys it covers and which sessions are wide, but never in what it finds.
+
+The index covers each key that has over 32 shared holds. It takes up to 0.7 KiB for each session that holds the key, and adds some
+microseconds to each renewal. If thousands of sessions end that each hold three or more indexed keys, the first request for
+another indexed key may take 1 ms for each 1,000 of those sessions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
 # Values of the chart. values.schema.json refuses names that are not here, except `global` and the `enabled` of a parent chart's condition.
+# That is `condition: holdfast.enabled`. Objects are named RELEASE-holdfast, or RELEASE if that contains `holdfast`. The name is cut to
+# 50 characters, and must be unique in the namespace.
 
 # The number of nodes. Three survive the loss of one, and five the loss of two. A single node is for trials only. The number can be
 # changed while the cluster serves (docs/operations/kubernetes.md).
@@ -63,6 +65,7 @@ secret:
 settings: {}
 
 # The port for Redis lock clients, 7801 on both Services (docs/guide/redis-port.md). It follows `access`, `http_tls` and networkPolicy.clients.
+# A frozen pod keeps its connections until it is restarted, so give Redis clients a socket timeout.
 redis:
   enabled: false
 
@@ -78,7 +81,7 @@ storage:
   # The storage class. If empty, the default class of the Kubernetes cluster is used.
   className: ""
   # If empty, an existing release keeps its mode, and a new one gets ReadWriteOnce. ReadWriteOncePod needs Kubernetes 1.32 and a driver
-  # that supports it.
+  # that supports it. Before 1.32 such a volume may be unwritable: delete the release and its empty claims, and install it again.
   accessMode: ""
 
 resources:

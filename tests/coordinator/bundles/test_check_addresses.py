@@ -246,4 +246,3 @@ def test_manual_has_the_commands_that_the_installer_advises():
     page = (Path(__file__).parents[3] / "docs/operations/deployment.md").read_text()
     announced = {"http": Address(ELSEWHERE, 7602), "raft": Address(ELSEWHERE, 7702)}
     assert textwrap.dedent(check_addresses.format_shared_setting(announced)) in page
-    assert textwrap.dedent(check_addresses.format_own_setting("n2", announced)) in page

@@ -1,6 +1,9 @@
 """Who may call the console of a store: the checks of Host and Origin, and the token.
 
 The token reaches the page in the fragment of its URL. It is not a cookie, which a browser would send to every local port.
+
+It has 256 random bits, and the page moves it from the address bar to the tab's session storage. Other users can read a browser's
+arguments. So a browser that the command starts gets a launch code in place of the token, which works once, within two minutes.
 """
 
 from __future__ import annotations

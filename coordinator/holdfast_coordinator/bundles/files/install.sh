@@ -13,6 +13,9 @@
 #
 # A new release gets the Python of the installed one if that is suitable, or else python3.14. PYTHON=... chooses another.
 #
+# After `holdfast init --wheel`, another build of the same release is replaced, as is one from pip, and an edited file counts as
+# damage. An older bundle repairs nothing. The files of the last release stay in /opt/holdfast/previous, for reference only.
+#
 # A file that was edited on this machine stays, unless the bundle has changed it too: then nothing is installed. Another
 # cluster secret is never replaced, and the incarnation is never lowered.
 set -eu

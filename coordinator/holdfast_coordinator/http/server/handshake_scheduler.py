@@ -9,6 +9,9 @@ which is its start or the processing of bytes that have arrived, waits here. One
 
 The handshakes in progress are not limited, because a few silent or distant clients would then keep out all others. A
 connection has at most one waiting step, so the limits on connections also bound the queue.
+
+A handshake that has waited for a second yields to newer ones, whose clients are less likely to give up. After 10 s of waiting, it
+is closed. A handshake whose client has closed the connection before it answered the node is skipped, and counts as `tls_failed`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Kubernetes on cgroup v2 kills every process of a container that reaches its limit. So the node measures the container while its
 snapshot subprocess runs, and kills the subprocess first. An rlimit cannot do that: it counts address space instead of resident
 memory, and ignores what the node itself uses.
+
+The subprocess begins as a fork, which shares the node's pages until either process writes to them. If no limit is set, it may use
+8 GiB of address space.
 """
 
 from __future__ import annotations

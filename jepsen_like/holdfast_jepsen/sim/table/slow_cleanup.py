@@ -3,7 +3,7 @@
 The reference model cannot show this, because it follows the same cleanup. Here both sides are the real lock table, and the model
 only helps to draw operations. Every outcome is compared, and so are the reads of each key after each operation.
 
-docs/operations/sizing.md lists what the cleanup may change. So the operations never wait and reach no limit, a request that meets
+`holdfast.table.cleanup` lists what the cleanup may change. So the operations never wait and reach no limit, a request that meets
 a crowded key is repeated, and the fields below are not compared.
 """
 

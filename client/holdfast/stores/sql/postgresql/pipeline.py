@@ -12,6 +12,9 @@ An application's thread may use `run_unattended`. A signal handler or an excepti
     after it                         the server commits or rolls back without a further message
 
 So no transaction waits for that thread. Queries that bind values have several messages, but they lock no row.
+
+With psycopg2, a lock takes more round trips, as it does with psycopg 3 on a libpq before 14. With psycopg2, a reader of a shared
+lock that is suspended in the middle of a call can also delay the renewals of the key's other readers, for up to 5 s.
 """
 
 from __future__ import annotations

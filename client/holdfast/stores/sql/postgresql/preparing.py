@@ -19,6 +19,11 @@ Invariants:
 * Behind a pooler, a client prepares only if that is a PgBouncer which *tracks* the prepared statements of the protocol. Its server
   connections are then meant to keep statements. Another pooler may reset them after each transaction.
 * After an error that a preparation cannot mend, the client prepares nothing more, on any connection.
+
+Each new connection tests the pooler with one prepared statement, and removes that again if the pooler does not track it. A store
+has about 40 statements. The ledger, a client with psycopg2, and one behind PgBouncer in session mode never prepare. A client
+stops preparing if the server connection has 1,000 of Holdfast's statements, if the type of a column has changed, or if its role
+cannot use the language `plpgsql`.
 """
 
 from __future__ import annotations

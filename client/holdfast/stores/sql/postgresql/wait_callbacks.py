@@ -5,6 +5,14 @@ help, because it gets the socket only afterwards. The callback is the applicatio
 
 * A connection for an address has a class of its own. Every callback calls `poll`, which then does the waiting, with a deadline.
 * An application's engine chooses the class itself. Under gevent a `Timeout` ends its wait, and otherwise Holdfast warns.
+
+For an address, the limit is its `connect_timeout` or Holdfast's default, for each host. For an engine under gevent, it is 10 s
+for all hosts and hooks together, provided that the callback yields to gevent.
+
+Under gevent, some waits of a driver that waits in C stay on the greenlets' thread:
+* psycopg2 always resolves host names in C, so a slow DNS server delays renewals. Give it `hostaddr`.
+* An engine with a `do_connect` hook, or with a `creator` and an empty URL, connects on the greenlets' thread. Use psycogreen, or
+  a short `connect_timeout`. Other hooks and creators run on the native threads, and must not hold a mutex while they wait.
 """
 
 from __future__ import annotations

@@ -11,6 +11,15 @@ Invariants under a limit:
 * The pool has exactly one connection for each thread, so a renewal never waits for one. `Database` keeps some outside the pool,
   but a thread takes or returns those before it asks the pool.
 * The pool is never replaced. A new one would not count the connections of the old one that are still in use.
+
+A low limit has a price:
+* With one connection for calls, a call that hangs delays the others until its deadline, and the client does not add a missing
+  index of due keys.
+* A renewal that has timed out keeps its connection until that has been silent for 1 s. The next renewal may have to wait for it,
+  and a lease under about 3 s can run out meanwhile.
+
+The server may still list a connection that the client has closed and replaced. To test an application's engine, Holdfast briefly
+opens its first connections twice, which can exceed the limit.
 """
 
 from __future__ import annotations

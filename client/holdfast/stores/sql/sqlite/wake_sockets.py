@@ -5,6 +5,9 @@ process that has freed a key sends the next waiter's number there. The names are
 
 Invariant: a datagram only brings a poll forward. Waiters still poll, because nothing arrives from another network namespace,
 or on another system. `waiting.WakeupRecord` decides how often.
+
+The first waiter normally begins with a poll after about 2 ms, and then slows down. Once three of a client's waits in a row have
+ended with a wake-up, its waiters usually skip those fast polls.
 """
 
 from __future__ import annotations
