@@ -49,7 +49,7 @@ class Plan:
         slow_seconds: How long the slow charge goes on after the seal.
         kills_at_seal: Whether the source's victim dies after the seal, instead of before the command starts.
         kills_after_move: Whether the target has a victim too.
-        is_control: Whether an export and an import replace the command.
+        is_control: Whether an export and an import replace the command. No worker is killed then.
     """
 
     source: str

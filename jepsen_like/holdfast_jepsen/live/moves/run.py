@@ -200,7 +200,7 @@ class MoveRun:
             self._shop.send_to(FORGOTTEN, CUSTOMERS[number % len(CUSTOMERS)])
             for number in range(FORGOTTEN_ORDERS)
         ]
-        if self._plan.kills_after_move:
+        if self._plan.kills_after_move and not self._plan.is_control:
             await self._start_worker(LATE_VICTIM, self._target, THREADS)
             self._workers[LATE_VICTIM].send(url=self._target.url)
             await self._kill_at_work(LATE_VICTIM)
