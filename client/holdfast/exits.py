@@ -6,12 +6,12 @@ blocks unwind and `asyncio.run` cancels its tasks. No lock is released while its
 
 from __future__ import annotations
 
-import inspect
 import signal
 import sys
 import threading
-import traceback
 from typing import TYPE_CHECKING, Final, NoReturn
+
+from holdfast.runtime.signals import has_left_signal_handler
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -27,15 +27,11 @@ terminated: Final = threading.Event()
 def is_work_failure(error: BaseException | None) -> bool:
     """Return whether leaving a block with `error` means that its work failed.
 
-    `sys.exit(0)` reports success, unless a signal handler called it. A handler is recognised by its frame argument.
+    `sys.exit(0)` reports success, unless a signal handler called it.
     """
     if not isinstance(error, SystemExit) or error.code not in (0, None):
         return error is not None
-    for frame, _line in list(traceback.walk_tb(error.__traceback__))[1:]:
-        names, rest, _, values = inspect.getargvalues(frame)
-        if any(map(inspect.isframe, (*map(values.get, names), *values.get(rest or "", ())))):
-            return True
-    return False
+    return has_left_signal_handler(error)
 
 
 def release_on_sigterm() -> bool:

@@ -5,14 +5,13 @@
                                          |-- wait, a span --|                    the hold's outcome is known
 
 * A label is never made from a key, and the number of labels is bounded (`TemplateLabels`).
-* An exception of an exporter is logged, and never reaches the caller of a lock.
+* An exception of an exporter is logged, and never reaches the caller of a lock. That of a signal handler does.
 * Everything here runs on the thread of the event that it measures, so that no call leaves its fast path for a histogram.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter, deque
 from contextvars import copy_context
 from functools import partial
@@ -23,9 +22,10 @@ from holdfast.keys.templated_keys import find_template
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.forks import ProcessLocal
 from holdfast.runtime.logs import log
+from holdfast.runtime.signals import has_left_signal_handler
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from holdfast.keys.templated_keys import TemplateSource
     from holdfast.sessions.hold import ClientHold
@@ -163,22 +163,15 @@ class Recorder:
         template = self._labels.choose(find_template(keys))
         return AcquireTiming(self, keys, template, queued_seconds, may_skip=may_skip)
 
-    @contextlib.contextmanager
     def time_once[T](
         self,
         begin: Callable[[Callable[[str], object]], T],
         keys: tuple[str, ...],
         queued_seconds: float,
-    ) -> Iterator[T]:
-        """Time a block as a `once` call. Yield what `begin` returns for a function that takes the source of the result."""
+    ) -> OnceBlock[T]:
+        """Time a block as a `once` call. The block gets what `begin` returns for a function that takes the source of the result."""
         template = self._labels.choose(find_template(keys))
-        timing = OnceTiming(self, "once", keys, template, queued_seconds)
-        try:
-            yield begin(timing.note_source)
-        except BaseException as error:
-            timing.end_with_error(error)
-            raise
-        timing.end(timing.source or "not_done")
+        return OnceBlock(partial(OnceTiming, self, "once", keys, template, queued_seconds), begin)
 
     async def time_queue(
         self, queueing: Awaitable[None], source: TemplateSource | None, *, is_once: bool
@@ -219,7 +212,9 @@ class Recorder:
         """Call code of a telemetry library. Return None if it fails, which is a warning the first time."""
         try:
             return function(*arguments)
-        except Exception:  # noqa: BLE001 - it is logged, and a lock must work without telemetry
+        except Exception as error:  # it is logged, because a lock must work without telemetry
+            if has_left_signal_handler(error):  # such as Celery's soft time limit
+                raise
             report, self._has_warned = log.debug if self._has_warned else log.warning, True
             report("a span or a sample is lost, because its exporter failed", exc_info=True)
             return None
@@ -383,6 +378,33 @@ class OnceTiming(Timing):
         # A span shows the failure by its status, so its outcome can still say whether the handler has run.
         attributes = {"holdfast.outcome": self.source, "error.type": type(error).__name__}
         self.end(outcome, attributes, is_error=True)
+
+
+class OnceBlock[T]:
+    """The context manager of `Recorder.time_once`.
+
+    `contextlib.contextmanager` would assign to the handler's exception, and so replace that of a frozen dataclass by its own.
+    """
+
+    def __init__(
+        self, start: Callable[[], OnceTiming], begin: Callable[[Callable[[str], object]], T]
+    ) -> None:
+        self._start = start
+        self._begin = begin
+
+    def __enter__(self) -> T:
+        self._timing = self._start()
+        try:
+            return self._begin(self._timing.note_source)
+        except BaseException as error:
+            self._timing.end_with_error(error)
+            raise
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if error is None:
+            self._timing.end(self._timing.source or "not_done")
+        else:
+            self._timing.end_with_error(error)
 
 
 def _name_outcome(error: BaseException) -> str:

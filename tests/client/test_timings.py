@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import os
 import pickle
+import signal
 import subprocess
 import sys
 import threading
@@ -21,6 +23,7 @@ from holdfast import timings, tracing
 from holdfast.connection import admission
 from holdfast.contrib.mutex import Mutex
 from holdfast.contrib.prometheus import ClientMetrics
+from holdfast.grant import hold_of
 from kit.payments import PAID, Shop
 from kit.timings import durations
 from kit.waiting import until
@@ -278,6 +281,70 @@ async def test_interrupt_in_an_exporter_strands_no_lock(holdfast_cluster, hf, du
         with pytest.raises(Interrupt):
             await acquire()
         await until(lambda: not holdfast_cluster.held())
+
+
+class TimeLimitError(Exception):
+    """An ordinary exception of a signal handler, like that of Celery's soft time limit."""
+
+
+@pytest.fixture
+def exceed_time_limit():
+    """Yield a histogram during whose first call a signal handler raises."""
+
+    def raise_error(_number, _frame):
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        raise TimeLimitError
+
+    before = signal.signal(signal.SIGUSR1, raise_error)
+    yield lambda *_: signal.raise_signal(signal.SIGUSR1)
+    signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize("step", timings.DESCRIPTIONS)
+async def test_error_of_a_signal_handler_in_an_exporter_reaches_the_caller(
+    holdfast_cluster, durations, exceed_time_limit, step
+):
+    async def collect() -> None:
+        pass
+
+    async def hold(hf) -> None:
+        async with hf.lock("k"):
+            pass
+
+    histograms = dict.fromkeys(timings.DESCRIPTIONS, lambda *_: None)
+    tracing.recorder.export_to("interrupted", histograms | {step: exceed_time_limit})
+    async with holdfast_cluster.connect() as hf:
+        with pytest.raises(TimeLimitError):
+            await (hf.once("k")(collect)() if step == "once" else hold(hf))
+        await until(lambda: not holdfast_cluster.held())
+
+
+async def test_release_in_the_background_is_sent_although_its_exporter_is_interrupted(
+    holdfast_cluster, durations, exceed_time_limit
+):
+    async with holdfast_cluster.connect() as hf:
+        lock = hf.lock("k")
+        hold = hold_of(await lock.acquire())
+        (user,) = hold.users
+        hold.leave(user)
+        tracing.recorder.export_to("interrupted", {"hold": exceed_time_limit})
+        with pytest.raises(TimeLimitError):
+            hold.session.clean_up(hold)
+        await until(lambda: not holdfast_cluster.held())
+
+
+def test_frozen_exception_of_a_handler_reaches_its_caller(hf, durations):
+    @dataclasses.dataclass(frozen=True)
+    class DeclinedError(Exception):
+        code: int
+
+    @hf.once("k")
+    def collect():
+        raise DeclinedError(51)
+
+    with pytest.raises(DeclinedError):
+        collect()
+    assert set(durations.read("once")) == {("k", "failed")}
 
 
 def test_release_within_an_exporter_does_not_wait_for_its_mutex(hf, durations):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import signal
 import sys
 import threading
@@ -25,6 +26,20 @@ def is_from_signal_handler(error: BaseException) -> bool:
     if not frames or threading.current_thread() is not threading.main_thread():
         return False
     return package_of(frames[-1]) not in _IO_PACKAGES
+
+
+def has_left_signal_handler(error: BaseException) -> bool:
+    """Return whether `error` has come out of a signal handler, which is recognised by its frame argument.
+
+    Unlike `is_from_signal_handler`, this works where the interrupted code may be that of any library.
+    """
+    for frame, _line in list(traceback.walk_tb(error.__traceback__))[1:]:
+        names, rest_name, _, values = inspect.getargvalues(frame)
+        rest = values.get(rest_name or "")
+        arguments = (*map(values.get, names), *(rest if isinstance(rest, tuple) else ()))
+        if any(map(inspect.isframe, arguments)):
+            return True
+    return False
 
 
 def signals_to_handle(signals: Iterable[signal.Signals]) -> tuple[signal.Signals, ...]:

@@ -368,8 +368,12 @@ class Session:
         was_granted = hold.token != 0
         if was_granted:
             self._registry.unregister(hold)
-        if hold.timing is not None:
+        self._start_cleanup(hold)
+        if hold.timing is not None:  # last, so that an interrupted exporter cannot skip the release
             hold.timing.report(hold)
+
+    def _start_cleanup(self, hold: ClientHold) -> None:
+        """Begin to send the release or the cancel of an unused `hold`, or stop tracking it if none is needed."""
         request = cleanup.build_cleanup_request(hold)
         if request is not None and hold.state == "lost":
             self._release_lost_unused_hold(hold, request)

@@ -8,7 +8,7 @@ The client reads frames only for these purposes:
 * to ignore an exception that a handler's caller had caught before, when it looks for a timeout behind an exception;
 * to recover a stored msgspec `Struct` whose `__post_init__` has raised;
 * to count `sys.exit(0)` in a signal handler as failed work;
-* to tell a signal handler's exception from a socket's;
+* to tell a signal handler's exception from that of a socket or an exporter;
 * to notice a finalizer or signal handler that has interrupted the table of `memory://`;
 * to point a `RuntimeWarning` at the user's line;
 * to warn of `hf.lock(key)` on a line of its own, and to report a missing `await`;
@@ -34,7 +34,6 @@ FRAME_ACCESS = re.compile(
 QUALIFIED_FRAME_ACCESS = {"inspect.stack", "inspect.trace", "sys.monitoring"}
 
 MODULES = {
-    "holdfast/exits.py",
     "holdfast/once/provider_errors.py",
     "holdfast/once/serialization/annotations.py",
     "holdfast/once/serialization/record_classes.py",
