@@ -9,6 +9,7 @@ import shlex
 import pytest
 
 import holdfast
+from holdfast_ledger import Ledger
 from kit.command import run
 from kit.payments import Payment
 from kit.raw import Raw
@@ -25,17 +26,43 @@ def address(tmp_path, monkeypatch) -> str:
     return address
 
 
-async def test_force_names_the_other_freed_keys_and_tells_a_repeat(address):
+async def test_force_names_the_other_keys_of_the_hold_and_tells_a_repeat(address):
     async with holdfast.connect(address) as hf:
         raw = Raw(hf)
         token = (await raw.acquire(await raw.session(), "a", "b")).body["token"]
         words = ("force", "a", "--token", str(token), *OPERATOR)
         first, repeat = [await asyncio.to_thread(run, *words) for _ in range(2)]
         as_json = await asyncio.to_thread(run, *words, "--json")
-    assert "b: freed too" in first.stdout
+    assert "b: taken away too" in first.stdout
     assert (repeat.exit_code, "had already ended" in repeat.stdout) == (0, True)
     assert "lock released" not in repeat.stderr
     assert json.loads(as_json.stdout)["is_repeat"] is True
+
+
+async def test_force_gives_the_ledger_no_floor_that_refuses_a_spared_reader(
+    address, tmp_path, monkeypatch
+):
+    floors = []
+    monkeypatch.setattr(Ledger, "raise_floor", lambda _, key, _floor: floors.append(key))
+
+    async def force(*words):
+        ledger = ("--ledger", f"sqlite:///{tmp_path / 'ledger.db'}")
+        return await asyncio.to_thread(run, "force", *words, *OPERATOR, *ledger)
+
+    async with holdfast.connect(address) as hf:
+        raw = Raw(hf)
+        token = str((await raw.acquire(await raw.session(), "a", "b", mode="shared")).body["token"])
+        await raw.acquire(await raw.session(), "b", mode="shared")
+        first = await force("a")
+        assert (first.exit_code, "freed" in first.stdout) == (0, False)
+        refused = await force("b", "--token", token)
+        assert (refused.exit_code, "other readers of b" in refused.stderr) == (1, True)
+        assert floors == ["a"]
+
+        await raw.acquire(await raw.session(), "a", mode="shared")  # its fence is above the floor
+        assert (await force("a", "--token", token)).exit_code == 0
+        assert (await force("b")).exit_code == 0
+        assert floors == ["a", "a", "b"]
 
 
 async def test_show_names_the_command_that_lists_the_further_holders(address):

@@ -126,6 +126,7 @@ async def test_force_of_a_reader_names_the_keys_that_the_other_readers_lose(site
     await site.show(page, "lock/group-a")
     dialog = await fill_dialog(page, "End by force")
     await expect(dialog.locator(".keys li")).to_have_text(["group-b"])
+    await expect(dialog).to_contain_text("Readers of only these keys keep them.")
     await dialog.get_by_role("button", name="End the hold").click()
     await expect(dialog).to_contain_text("2 holds have ended")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import importlib
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -13,8 +13,12 @@ from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.layout import find_terminal_width
 from holdfast.cli.options import json_option, operator_option, reason_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice
-from holdfast.errors import Unsuitable
+from holdfast.errors import HoldfastError, Unsuitable
 from holdfast.fencing import Stale
+
+if TYPE_CHECKING:
+    from holdfast.client import AsyncClient
+    from holdfast.results.closed import Forced
 
 TOKENS_SHOWN_MAX: Final = 5
 """The most tokens of ended holds that are named in a terminal. More are only counted."""
@@ -59,18 +63,26 @@ def force(
     \b
     Exit codes:
       0   the lock was released (and the ledger updated)
-      1   no such hold, or the ledger was unreachable
+      1   no such hold, or the ledger was not updated
       69  no node or store responded
     """
     if ledger is not None:
         with explain_missing_extras("ledger", "--ledger"):
             importlib.import_module("holdfast_ledger")
-    ended = call_client_or_exit(
-        endpoints,
-        lambda client: client.force_release(key, reason=reason, operator=operator, token=token),
-    )
+
+    async def end_hold(client: AsyncClient) -> tuple[Forced, bool]:
+        ended = await client.force_release(key, reason=reason, operator=operator, token=token)
+        return ended, ledger is not None and await _is_fence_still_shared(client, key, ended)
+
+    ended, is_fence_shared = call_client_or_exit(endpoints, end_hold)
     done = "the hold had ended already" if ended.is_repeat else "lock released"
     print_notice(f"{done}; if a later step fails, retry with --token {ended.tokens[-1]}")
+    if is_fence_shared:
+        fail(
+            f"the ledger was not updated: other readers of {key} have the fence of the ended hold, so no floor "
+            "refuses that hold alone; to end and refuse them too, repeat the command without --token",
+            exit_codes.FAILED,
+        )
     floor_raised = None if ledger is None else raise_ledger_minimum_fence(ledger, key, ended.floor)
     if as_json:
         print_json(
@@ -92,7 +104,7 @@ def force(
     )
     print_line(f"{key}: {ending}; the floor is {ended.floor}")
     for other in ended.other_keys:
-        print_line(f"{other}: freed too, because it was acquired together with {key}")
+        print_line(f"{other}: taken away too, because it was acquired together with {key}")
     if floor_raised is not None:
         print_line(
             "the ledger now rejects fencing tokens below the floor"
@@ -103,6 +115,21 @@ def force(
             print_line(
                 f"that covers only {key}; repeat the command with --token for each other key"
             )
+
+
+async def _is_fence_still_shared(client: AsyncClient, key: str, ended: Forced) -> bool:
+    """Return whether readers that the force has spared hold `key` under the fence of an ended hold.
+
+    A force spares them if it was for another key of that hold, or for one reader alone. The floor of the latter is their fence,
+    and so is not above the token. A failed read is no evidence, because an operator may have the right `force` without `read`.
+    """
+    try:
+        holders = (await client.read_lock(key)).holders
+    except HoldfastError:
+        return False
+    readers = [each for each in holders if each.mode == "shared" and each.limit is None]
+    is_floor_above_hold = ended.floor > max(ended.tokens)
+    return any(each.token < ended.floor or not is_floor_above_hold for each in readers)
 
 
 def raise_ledger_minimum_fence(url: str, key: str, floor: int) -> bool:

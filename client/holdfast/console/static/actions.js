@@ -35,7 +35,7 @@ export function forceRelease(lock, holder) {
       const ending = released.length > 1 ? `${count(released.length)} holds have ended, but their processes` : "The hold has ended, but its process";
       return [
         isRepeat ? `That hold has ended already, by an earlier force. ${noChange}.` : `${ending} may still be working.`,
-        others ? ["These keys were freed with it:", keyList(others)] : null,
+        others ? ["These keys were taken away with it:", keyList(others)] : null,
         isPermit ? null : describeFloor(floor, holder),
       ].filter(Boolean);
     },
@@ -58,7 +58,7 @@ function describeOtherKeys(lock, holder) {
   const names = [...new Set(ending.flatMap((each) => each.other_keys ?? []))].sort();
   const unlisted = isReader(holder) && lock.holder_count > lock.holders.length ? "The readers that are not listed lose their other keys too." : null;
   if (names.length === 0) return unlisted;
-  return [`This also frees ${pluralize(names.length, "key that was", "keys that were")} acquired together with this one:`, keyList(names), unlisted];
+  return [`This also takes away ${pluralize(names.length, "key that was", "keys that were")} acquired together with this one:`, keyList(names), isReader(holder) ? "Readers of only these keys keep them. " : null, unlisted];
 }
 
 function describeSuccession({ waiters: [next] }, isPermit) {
