@@ -34,7 +34,7 @@ from holdfast.table.rules.refusals import check_move_admits_import
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sqlalchemy import Connection, Table
+    from sqlalchemy import Connection
 
     from holdfast.protocol.record_calls import RecordsQuery
     from holdfast.table.operations import ImportRecords
@@ -56,13 +56,13 @@ def export_records(connection: Connection, query: RecordsQuery) -> RecordPageVie
     """Return one page of `once` records for export. `query.limit` bounds the keys examined, so a page may have fewer records."""
     _begin_transfer(connection)
     floor = 0 if query.after else loss_checks.read_token_ceiling(connection)
-    renewed = _list_keys(connection, tables.generations, query)
-    listed = sorted({*_list_keys(connection, tables.records, query), *renewed})
+    listed = _list_keys(connection, query)
     keys = listed[: query.limit]
     found = once_rows.read_records(connection, keys) if keys else {}
+    renewed = _list_renewed_keys(connection, keys[0], keys[-1]) if keys else []
     generation_by_key = generations.read_generations(connection, renewed) if renewed else {}
     page = []
-    for key in keys:
+    for key in sorted(keys):
         record = found.get(key)
         moment = DatabaseMoment(0 if record is None else record.now_ms)
         own = None if record is None else record.hold or record.closure
@@ -73,12 +73,24 @@ def export_records(connection: Connection, query: RecordsQuery) -> RecordPageVie
     return RecordPageView(page, following, max(floor, last_token))
 
 
-def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> list[str]:
-    """Return the keys of `table` for one export page, plus one more key if another page follows."""
+def _list_keys(connection: Connection, query: RecordsQuery) -> list[str]:
+    """Return the keys of one export page, plus one more key if another page follows.
+
+    They are in the database's order, in which the next page goes on. With an encoding such as WIN1252, that is not Python's order.
+    """
     prefix, after, limit = query
-    start = build_page_start(table.c.key, prefix, after)
-    listing = sa.select(table.c.key).where(start).order_by(table.c.key).limit(limit + 1)
+    firsts = [
+        sa.select(key).where(build_page_start(key, prefix, after)).order_by(key).limit(limit + 1)
+        for key in (tables.records.c.key, tables.generations.c.key)
+    ]
+    merged = sa.union(*[each.subquery().select() for each in firsts]).subquery()
+    listing = sa.select(merged.c.key).order_by(merged.c.key).limit(limit + 1)
     return [key for key in connection.execute(listing).scalars().all() if key.startswith(prefix)]
+
+
+def _list_renewed_keys(connection: Connection, first: str, last: str) -> list[str]:
+    key = tables.generations.c.key
+    return list(connection.scalars(sa.select(key).where(key.between(first, last))))
 
 
 def import_records(connection: Connection, operation: ImportRecords) -> Imported:
