@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 import holdfast
 from cli.move.moved_work import OPERATOR, check_arrival, fill, grants
@@ -14,6 +16,7 @@ from holdfast import wire
 from holdfast.cli import output
 from holdfast.cli.move import opening
 from holdfast.portable import PortableRecord
+from holdfast.stores.sql.calls import moves
 from kit.command import run, run_for_json
 from kit.waiting import block_until
 
@@ -99,11 +102,12 @@ def test_move_waits_for_a_holder_and_copies_the_result_that_it_stores(source, ta
 def test_holder_that_stays_is_named_and_the_move_can_be_called_off_and_begun_again(
     source, target, old, new
 ):
-    with old.lock("leader"):
+    with old.lock("leader", context="scheduler") as grant:
         stopped = run("move", source, target, *OPERATOR, "--wait", 0)
         assert stopped.exit_code == 1
-        assert "leader: " in stopped.stderr
-        assert "holdfast unseal SOURCE" in stopped.stderr
+        assert re.search(f"leader: held with token {grant.token} by .*scheduler", stopped.stderr)
+        # Advice to unseal the target too would let both stores grant.
+        assert re.findall(r"holdfast unseal (\w+)", stopped.stderr) == ["SOURCE"]
         assert run("move", source, f"{target}2", *OPERATOR).exit_code == 1
         assert (grants(old), grants(new)) == (False, False)
         assert run_for_json("unseal", source, *OPERATOR)["was_sealed"]
@@ -153,6 +157,47 @@ def test_only_the_refusing_part_of_the_verification_periods_refuses_in_the_targe
     refusing = {each.prefix for each in new.verification_periods() if each.refuses}
     assert refusing == {"lost/"}
     assert "lost/checked/" in {each.prefix for each in new.verification_periods()}
+
+
+def test_keys_that_need_a_lookup_but_are_not_refused_stay_so_below_a_refusing_period(
+    source, target, old, new
+):
+    old.start_verification("lost/", reason="restored", operator="o", duration=3600)
+    old.end_verification("lost/checked/", reason="checked", operator="o")
+    old.import_records([], floor=0, operator="o", prefix="lost/checked/")
+    assert run("move", source, target, *OPERATOR).exit_code == 0
+    for store in (old, new):
+        (period,) = (each for each in store.verification_periods() if "checked" in each.prefix)
+        assert (period.remaining > 0, period.refuses) == (True, False)
+
+
+def test_source_that_has_lost_its_seal_after_the_move_is_not_sent_to_another_store(
+    source, target, old, new
+):
+    fill(old)
+    assert run("move", source, target, *OPERATOR).exit_code == 0
+    seal = old.read_move()
+    old.change_move(seal, replace(seal, id="earlier", stage="called_off"))
+    for options in ((), ("--dry-run",)):
+        refused = run("move", source, target, *OPERATOR, *options)
+        assert (refused.exit_code, "Both grant now" in refused.stderr) == (1, True)
+
+
+def test_repeated_command_drops_the_triggers_that_an_interrupted_one_has_left(
+    source, target, old, tmp_path, monkeypatch
+):
+    def count_triggers(file):
+        with closing(sqlite3.connect(tmp_path / file)) as database:
+            query = "SELECT count(*) FROM sqlite_master WHERE name GLOB 'holdfast_seal_*'"
+            return database.execute(query).fetchone()[0]
+
+    with old.lock("leader"):
+        assert run("move", source, target, *OPERATOR, "--wait", 0).exit_code == 1
+    for command, file in ((("unseal", source), "old.db"), (("move", source, target), "new.db")):
+        with monkeypatch.context() as interrupted:
+            interrupted.setattr(moves, "remove_triggers", lambda connection: None)
+            assert (run(*command, *OPERATOR).exit_code, count_triggers(file)) == (0, 2)
+        assert (run(*command, *OPERATOR).exit_code, count_triggers(file)) == (0, 0)
 
 
 def test_many_large_records_move_in_batches_with_progress(source, target, old, new, monkeypatch):

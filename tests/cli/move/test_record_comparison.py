@@ -31,11 +31,12 @@ def test_every_key_of_either_store_is_paired_once_and_in_order(originals, copies
     [
         (DONE, replace(DONE, retain_ms=9_000)),
         (PENDING, replace(PENDING, doubt=replace(DOUBT, age_ms=99, check_after_ms=0))),
-        (None, replace(DONE, generation=None)),
+        (None, DONE),
+        (None, PortableRecord("k", generation=7)),
         (PortableRecord("k", generation=7), DONE),
     ],
 )
-def test_copy_may_differ_in_times_and_may_outlive_an_expired_result(original, copy):
+def test_copy_may_differ_in_times_and_may_outlive_an_expired_result_or_generation(original, copy):
     assert is_faithful(Pair("k", original, copy))
 
 
@@ -44,7 +45,6 @@ def test_copy_may_differ_in_times_and_may_outlive_an_expired_result(original, co
     [
         (DONE, None),
         (None, PENDING),
-        (None, DONE),
         (DONE, PortableRecord("k", generation=7)),
         *[(DONE, replace(DONE, **{name: None})) for name in ("digest", "generation")],
         (DONE, replace(DONE, result="other")),

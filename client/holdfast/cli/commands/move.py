@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import signal
 from collections.abc import Iterator
+from typing import Final
 
 import click
 
@@ -19,7 +20,13 @@ from holdfast.cli.options import json_option, operator_option, wait_option
 from holdfast.cli.output import print_error, print_json, print_line
 from holdfast.cli.records import periods
 from holdfast.cli.records.record_transfer import advise_on_incarnation, find_restore_incarnation
+from holdfast.health.denials import classify_denial
 from holdfast.runtime.durations import format_duration
+
+TWO_CLUSTERS_ADVICE: Final = (
+    "TARGET gets the credentials of SOURCE, unless one of --target-ca, --target-cert, --target-key and --target-bearer-file is "
+    "given. Then it gets only those"
+)
 
 
 @click.command(short_help="Move the locks and records of a store to another, safely.")
@@ -71,19 +78,19 @@ def move(
             connection.require_existing_store(target, "TARGET")
         if dry_run:
             examined = MissingStore(new) if is_new else new
-            with _exit_on_failure(()):
+            with _exit_on_failure(old, new, may_seal=False):
                 rehearsal = procedure.rehearse(old, examined, options)
             _print_rehearsal(old, new, rehearsal, is_new=is_new, as_json=as_json)
         else:
             connection.announce_new_store(target)
-            with _exit_on_failure((old, new)):
+            with _exit_on_failure(old, new, may_seal=True):
                 moved = procedure.move(old, new, options)
             _print_move(old, new, moved, as_json=as_json)
 
 
 @contextlib.contextmanager
-def _exit_on_failure(stores: tuple[MovingStore, ...]) -> Iterator[None]:
-    """Print why the block has failed and which of `stores` are sealed now, and exit."""
+def _exit_on_failure(source: MovingStore, target: MovingStore, *, may_seal: bool) -> Iterator[None]:
+    """Print why the block has failed and, if it `may_seal`, which stores are sealed now. Then exit."""
     try:
         with periods.explain_refusal("move a store", "`admin`, `read` and `force` for all keys"):
             yield
@@ -93,29 +100,33 @@ def _exit_on_failure(stores: tuple[MovingStore, ...]) -> Iterator[None]:
         code = exit_codes.FAILED
     except holdfast.HoldfastError as error:
         code = print_error_and_get_exit_code(error)
+        if source.is_cluster and target.is_cluster and classify_denial(error) is not None:
+            print_error(TWO_CLUSTERS_ADVICE)
     except KeyboardInterrupt:
         code = 128 + signal.SIGINT
     else:
         return
-    for store, argument in zip(stores, ("SOURCE", "TARGET"), strict=False):
-        if (notice := _describe_remaining_seal(store, argument)) is not None:
+    for store in (source, target) if may_seal else ():
+        if (notice := _describe_remaining_seal(store)) is not None:
             print_error(notice)
     raise click.exceptions.Exit(code)
 
 
-def _describe_remaining_seal(store: MovingStore, argument: str) -> str | None:
+def _describe_remaining_seal(store: MovingStore) -> str | None:
     try:
         state = store.pool.client.read_move()
-    except holdfast.HoldfastError:
+    except holdfast.HoldfastError as error:
+        if classify_denial(error) is not None:
+            return f"{store.name} denies access, so whether it is sealed is unknown"
         return f"whether {store.name} is sealed is unknown. Run this command again to go on"
     if state is None or state.stage not in ("leaving", "reserved", "receiving"):
         return None
     sealed = f"{store.name} is sealed, and grants nothing until the move is finished"
-    if state.stage == "receiving":
-        return sealed
-    return (
-        f"{sealed}. Run the command again to go on, or `holdfast unseal {argument}` to call it off"
-    )
+    if state.stage == "leaving":
+        return (
+            f"{sealed}. Run the command again to go on, or `holdfast unseal SOURCE` to call it off"
+        )
+    return f"{sealed}. That keeps workers with its address from repeating work"
 
 
 def _count_to_json(inventory: Inventory) -> dict[str, int]:

@@ -21,7 +21,8 @@ from holdfast.cli.output import fail, print_json, print_line
 def unseal(store: str, operator: str, as_json: bool) -> None:
     """Let STORE, the source of an unfinished `holdfast move`, grant locks again.
 
-    The target stays sealed. If no record has been copied yet, it can serve the next move, or be unsealed too. Otherwise discard it.
+    The target stays sealed. If no record has been copied yet, it can serve the next move. Otherwise discard it. Unseal it too only
+    when no worker has its address, because such a worker would repeat finished work.
     A finished move cannot be called off: the way back is a move into a new, empty store.
 
     \b

@@ -37,9 +37,13 @@ def pair_records(
 
 
 def is_faithful(pair: Pair) -> bool:
-    """Return whether the copy decides every call as the original does. A copy's result may outlive the original's."""
-    original, copy = pair.original or PortableRecord(pair.key), pair.copy
-    if copy is None or original.generation != copy.generation:
+    """Return whether the copy decides every call as the original does. Its result and generation may outlive the original."""
+    original, copy = pair.original, pair.copy
+    if copy is None:
+        return False
+    if original is None:
+        return copy.doubt is None
+    if original.generation != copy.generation:
         return False
     if original.result is None and original.doubt is None:
         return copy.doubt is None

@@ -18,6 +18,10 @@ from holdfast.wire import MS_PER_SECOND
 POLL_SECONDS: Final = 0.1
 PAUSE_SECONDS_MAX: Final = PAUSE_MS_MAX / MS_PER_SECOND + 1
 """How long past its deadline a drain waits for the pause after a failover."""
+HOLDERS_ADVICE: Final = (
+    "Let these holders finish, stop them, or end them with `holdfast force`. "
+    "An elected leader never leaves by itself"
+)
 
 
 def drain(source: MovingStore, seal: MoveState, wait_seconds: float) -> bool:
@@ -49,7 +53,11 @@ def drain(source: MovingStore, seal: MoveState, wait_seconds: float) -> bool:
             raise MoveRefused(
                 f"{source.name} is still in use after {format_duration(wait_seconds)}:\n"
                 + "".join(f"  {line}\n" for line in lines)
-                + "Let these holders finish, stop them, or end them with `holdfast force`. An elected leader never leaves by itself"
+                + (
+                    HOLDERS_ADVICE
+                    if holds.locks
+                    else "Wait for that to end, or give a longer --wait"
+                )
             )
         others = f", and {format_count(len(lines) - 1, 'other')}" if len(lines) > 1 else ""
         progress.report(f"waiting: {lines[0]}{others}")

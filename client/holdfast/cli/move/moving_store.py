@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, override
 
 import holdfast
-from holdfast.cli.formatting import describe_holders
+from holdfast.cli.formatting import describe_holders, format_owner
 from holdfast.cli.move.stages import MoveRefused, Side
 from holdfast.cli.records.record_transfer import RequestPool, read_pages
 from holdfast.portable import MoveState, PortableRecord, describe_seal
@@ -34,7 +34,7 @@ class Holds(NamedTuple):
 
     def describe(self) -> list[str]:
         """Return one line for each of the first keys."""
-        lines = [f"{each.key}: {describe_holders(each) or 'waited for'}" for each in self.locks]
+        lines = [f"{each.key}: {_describe_use(each)}" for each in self.locks]
         lines += [
             f"{each.key}: closed after a crash for another {format_duration(each.remaining or 0)}"
             for each in self.delays
@@ -89,20 +89,32 @@ class MovingStore:
             seen = "is not sealed any more, as after `holdfast unseal`, a failover or a restore"
         raise MoveRefused(f"{self.name} {seen}")
 
+    def finish_opening(self, state: MoveState) -> None:
+        """Repeat the change to the open `state`. A SQL store keeps the triggers of its seal if that change was interrupted."""
+        if not self.is_cluster:
+            self.call(lambda client: client.change_move(state, state))
+
     def check_rights(self) -> None:
         """Raise the error that a cluster would give for a seal, without changing it."""
         if self.is_cluster:
             self.call(lambda client: client.change_move(_PROBE, _PROBE))
 
     def read_records(self) -> Records:
-        """Begin to read all records."""
+        """Begin to read all records. Their iterator raises `MoveRefused` at a key that is out of order."""
         pages = read_pages(self.pool, "", is_cluster=self.is_cluster)
         first = next(pages)
 
         def iterate() -> Iterator[PortableRecord]:
-            yield from first.records
-            for page in pages:
-                yield from page.records
+            last = ""
+            for page in itertools.chain([first], pages):
+                for record in page.records:
+                    if record.key <= last:
+                        raise MoveRefused(
+                            f"{self.name} sorts {last!r} before {record.key!r}, because its encoding is not UTF-8, so a copy "
+                            "cannot be verified. Use a database in UTF-8, or `holdfast records export` and `import`"
+                        )
+                    last = record.key
+                    yield record
 
         return Records(max(first.floor, self.fence_floor), iterate())
 
@@ -138,6 +150,15 @@ class MissingStore(MovingStore):
     @override
     def read_holds(self) -> Holds:
         return Holds((), ())
+
+
+def _describe_use(lock: holdfast.LockInfo) -> str:
+    if not lock.holders:
+        return "waited for"
+    first, group = lock.holders[0], describe_holders(lock)
+    owner = format_owner(first.owner, first.session_ref, first.context)
+    held = f"held with token {first.token} by {owner}"
+    return held if group is None else f"{held} ({group})"
 
 
 def _read_first_locks(client: holdfast.Client) -> tuple[holdfast.LockInfo, ...]:

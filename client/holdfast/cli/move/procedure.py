@@ -85,6 +85,7 @@ def move(source: MovingStore, target: MovingStore, options: MoveOptions) -> Move
     seal = cast("MoveState", source_side.state)
     if start == "finished":
         source.change(seal, replace(seal, stage="left"))  # a failover may have undone that
+        target.finish_opening(cast("MoveState", target_side.state))
         return None
     print_notice(f"resuming the move from {source.name}, which is sealed")
     if start == "reserve_again":
@@ -104,7 +105,7 @@ def _finish(
         checks.require_no_checkpoints(source)
     receiving = target.change(seals.target, replace(seals.target, stage="receiving"))
     verified = _copy_until_verified(source, target, seals.source, options, total)
-    inherit_periods(source, target, options.operator)
+    inherit_periods(source, target, seals.source.id, options.operator)
     source.change(seals.source, replace(seals.source, stage="left"))
     target.change(receiving, replace(receiving, stage="arrived"))
     return Moved(verified.inventory, verified.floor, boot_seconds() - sealed_at)
@@ -113,7 +114,10 @@ def _finish(
 def call_off(store: MovingStore, operator: str) -> MoveState | None:
     """Let `store` grant again after an unfinished move. Return the seal that it had, or None if it had none."""
     side = store.read_side()
-    if side.state is None or not side.state.is_sealed:
+    if side.state is None:
+        return None
+    if not side.state.is_sealed:
+        store.finish_opening(side.state)
         return None
     stages.check_calling_off(side)
     store.change(side.state, replace(side.state, stage="called_off", operator=operator))

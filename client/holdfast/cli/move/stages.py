@@ -32,6 +32,11 @@ def choose_start(source: Side, target: Side) -> Start:
     if source.name == target.name:
         raise refuse_same_store(source.name)
     if leaving is None or not leaving.is_sealed:
+        if arriving is not None and (arriving.stage, arriving.other) == ("arrived", source.name):
+            raise MoveRefused(
+                f"{source.name} has already moved to {target.name}, but has lost its seal, as in a failover or a restore. Both "
+                "grant now, so stop the workers of SOURCE. Then merge their records with `holdfast records export` and `import`"
+            )
         _require_free_target(source, target)
         return "begin"
     if leaving.stage not in ("leaving", "left"):
