@@ -113,7 +113,8 @@ def connect(
         endpoints: The nodes of a cluster, as a sequence or as `"http://a:7601,http://b:7602"`. Or the address of a store,
             such as `"memory://"`, `"sqlite:////path/locks.db"`, `"postgresql://host/name"`, `"mysql://host/name"` or `"redis://host:6379/0"`.
             Or a SQLAlchemy URL or engine; the client opens connections of its own as the engine would. If omitted,
-            `HOLDFAST_ENDPOINTS` gives the address, and `credentials_from_environment` the defaults of `token` and `tls`.
+            `HOLDFAST_ENDPOINTS` gives the address. For its nodes, and no others, `credentials_from_environment` gives the
+            defaults of `token` and `tls`.
         ttl: The lease in seconds, after which a crashed client's locks are freed.
         owner: The holder name that other clients and operators see; the default is `hostname:pid`.
         timeout: Seconds for which a call is retried, in addition to its `wait`.

@@ -156,7 +156,7 @@ def settings_of(
     if token is not None and (reason := find_bearer_token_error(token)) is not None:
         raise ValueError(f"the bearer token {reason}")
     if isinstance(endpoints, Omitted):
-        endpoints, token, tls = _read_environment(token, tls)
+        endpoints = _read_address_of_environment()
     given: object = endpoints
     if given is None:
         raise TypeError("endpoints must be an address, not None: is the variable set?")
@@ -169,7 +169,9 @@ def settings_of(
         capabilities.CLUSTER if store is None else store.capabilities, require
     )
     if store is None:
-        # A given address does not get the environment's files, but whoever has set them expects a token to be encrypted.
+        if _is_cluster_of_environment(cast("str | Sequence[str]", endpoints)):
+            token, tls = _add_credentials_of_environment(token, tls)
+        # Another address does not get the environment's files, but whoever has set them expects a token to be encrypted.
         has_tls = tls is not None or (token is not None and has_tls_variables(os.environ))
         shown = parse_endpoints(cast("str | Sequence[str]", endpoints), has_tls=has_tls)
     else:
@@ -191,16 +193,31 @@ def settings_of(
     )
 
 
-def _read_environment(
-    token: str | None, tls: ssl.SSLContext | None
-) -> tuple[str, str | None, ssl.SSLContext | None]:
-    """Return the endpoints, token and TLS context from environment variables. A given `token` or `tls` takes precedence."""
+def _read_address_of_environment() -> str:
     endpoints = read_env_variable(os.environ, ENV_ENDPOINTS)
     if endpoints is None:
         raise TypeError(
             f"no endpoints were given, and {ENV_ENDPOINTS} is not set; pass an address, or source the env.sh of `holdfast init`"
         )
-    if parse_store_address(endpoints) is not None:
-        return endpoints, token, tls
+    return endpoints
+
+
+def _is_cluster_of_environment(endpoints: str | Sequence[str]) -> bool:
+    """Return whether the environment lists every node of `endpoints` in the same spelling, so that its credentials are for them."""
+    listed = read_env_variable(os.environ, ENV_ENDPOINTS)
+    return listed is not None and _split_nodes(endpoints) <= _split_nodes(listed)
+
+
+def _split_nodes(endpoints: str | Sequence[str]) -> set[str]:
+    parts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    return {str(each).strip().rstrip("/") for each in parts} - {""}
+
+
+def _add_credentials_of_environment(
+    token: str | None, tls: ssl.SSLContext | None
+) -> tuple[str | None, ssl.SSLContext | None]:
+    """Return the token and the TLS context of the environment. A given `token` or `tls` takes precedence."""
+    if token is not None and tls is not None:
+        return token, tls
     found = credentials_from_environment(os.environ)
-    return endpoints, token or found.token, tls or found.tls
+    return token or found.token, tls or found.tls

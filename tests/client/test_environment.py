@@ -31,8 +31,17 @@ def test_omitted_address_takes_the_credentials_that_were_not_given():
     assert read_settings(token="given").token == "given"  # noqa: S105, S106 - of a test
 
 
-def test_given_address_gets_no_credential_of_the_environment():
-    found = read_settings("http://other.example:7601")
+@pytest.mark.parametrize("address", [NODE, f"{NODE}/", [NODE]])
+def test_given_node_of_the_environment_gets_its_credentials(address, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_ENDPOINTS", f"https://second.example:7601, {NODE}")
+    found = read_settings(address)
+    assert (found.endpoints, found.token) == ((NODE,), "of-the-environment")
+    assert len(found.tls.get_ca_certs()) == 1
+
+
+@pytest.mark.parametrize("address", ["http://other.example:7601", f"{NODE},https://other.example"])
+def test_other_address_gets_no_credential_of_the_environment(address):
+    found = read_settings(address)
     assert (found.token, found.tls) == (None, None)
 
 
