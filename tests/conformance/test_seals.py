@@ -195,6 +195,23 @@ async def test_running_attempt_finishes_and_then_even_its_duplicate_is_refused(
     assert (await handler(key), runs) == ("receipt", [key])
 
 
+async def test_reconciler_with_nothing_to_do_is_told_of_the_seal(clients, set_stage, key):
+    hf = clients()
+
+    async def find(order):
+        return holdfast.NOT_DONE
+
+    @hf.once(key + "/{order}", recover=find, verify=True)
+    async def work(order):
+        return order
+
+    await set_stage("left")
+    with pytest.raises(holdfast.Sealed):
+        await hf.reconcile(work)
+    await set_stage("called_off")
+    assert not (await hf.reconcile(work)).settled
+
+
 async def test_sealed_store_allows_force_and_periods_but_refuses_resolve(
     clients, raw, set_stage, key
 ):

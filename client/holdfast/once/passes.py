@@ -65,7 +65,12 @@ async def list_open_keys(client: ClusterCalls, prefixes: list[str]) -> list[Clos
     """List the pending keys, then the in-doubt keys. This order cannot miss a pending key that becomes in doubt meanwhile.
 
     The entries stay in their wire form, because a `Closure` for each key that is not due would double the cost of a pass.
+
+    Raises:
+        Sealed: The store's records have moved, or are moving.
     """
+    for prefix in prefixes[:1]:  # a sealed store refuses only the listing of due keys
+        await client._read_due_keys(prefix, "doubts", None, 1)  # noqa: SLF001 - no public call
     listed: list[ClosedKeyView] = []
     limit: int | None = LIST_LIMIT_MAX
     requests = [ListClosedKeysBody(it, by) for it in prefixes for by in ("in_doubt", "pending")]
@@ -162,7 +167,6 @@ class TaskDriver:
         self._links = links
         self._clock = clock
         self._notify = notify
-        self._sealed: dict[Any, bool] = {}  # whether a seal has caused a client's latest pause
         self._tasks: list[asyncio.Task[None]] = []  # ordered, so that a simulated run repeats
         self._waited_until = -math.inf
         self.wake: asyncio.Event = asyncio.Event()
@@ -238,7 +242,6 @@ class TaskDriver:
         except Exception as error:  # noqa: BLE001 - the caller of `run` gets it from `errors`
             if scheduler.every is not None and isinstance(error, _TRANSIENT_ERRORS):
                 if (seconds := scheduler.pause_client(client, self._read_time())) is not None:
-                    self._sealed[client] = isinstance(error, errors.Sealed)
                     self._notify(f"{error}; trying again in {seconds:g} s")
                 return
             self.errors.append(error)
@@ -261,8 +264,7 @@ class TaskDriver:
             self._scheduler.add_page(handler, sweep, page, cursor, self._read_time())
         finally:
             sweep.requested_at = None
-        is_resumed = self._scheduler.resume_client(handler.client, self._read_time())
-        if is_resumed and not self._sealed.get(handler.client):  # a sealed store answers reads
+        if self._scheduler.resume_client(handler.client, self._read_time()):
             self._notify("the store answers again")
         self.wake.set()
         await self._write_heartbeats(link)

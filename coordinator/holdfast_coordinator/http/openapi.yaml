@@ -570,6 +570,7 @@ paths:
       description: |
         A closed key has no holder but cannot be acquired. A doubt also stays listed while an attempt recovers it. Keys are sorted by their
         bytes; pass `next` as `after` for the next page. A page may be shorter than `limit` without being the last.
+        A sealed cluster refuses a listing with `due`, as it refuses an acquire.
       parameters:
         - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
         - {name: by, in: query, required: false, description: "`done` includes `declined`.", schema: {type: string, enum: [delay, in_doubt, pending, done]}}
@@ -585,6 +586,7 @@ paths:
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
         "500": {$ref: "#/components/responses/Internal"}
         "503": {$ref: "#/components/responses/Unavailable"}
 
@@ -603,6 +605,7 @@ paths:
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
         "413": {$ref: "#/components/responses/TooLarge"}
         "415": {$ref: "#/components/responses/UnsupportedMediaType"}
         "500": {$ref: "#/components/responses/Internal"}
@@ -3240,7 +3243,7 @@ components:
     Conflict:
       description: |
         `conflict`: the request contradicts the current state, such as a session id reused with another TTL.
-        `cluster_replaced` with the `field` `seal`: a move has sealed the cluster, which refuses `resolve` and other imports.
+        `cluster_replaced` with the `field` `seal`: a move has sealed the cluster, which refuses `resolve`, other imports and due keys.
       content: *problem
     NotHeld:
       description: |

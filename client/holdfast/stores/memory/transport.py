@@ -230,6 +230,8 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
             return views.LockPage([_lock_view(each) for each in locks], following)
         case bodies.ListClosedKeysBody():
             page = operations.parse_closed_keys_request(request, wire.LIST_LIMIT_MAX)
+            if request.due is not None and machine.state.seal is not None:
+                raise problem_for_outcome(machine.state.seal, session_ref)
             closed, following = machine.closures(page.prefix, page.by, page.after, page.limit)
             return views.ClosedPage(
                 [views.build_closed_key_view(each) for each in closed], following

@@ -317,6 +317,10 @@ class SqlStore(Store):
     async def _list_closed_keys(self, call: bodies.ListClosedKeysBody) -> listings.Listing:
         """List a page of closed keys. A reconciler's listing of due keys also adds missing times and marks."""
         read = parse_closed_keys_request(call, LIST_LIMIT_MAX)
+        if call.due is not None:
+            move = await self._read_txn(move_rows.read_move)
+            if (refusal := move_rows.build_refusal_if_sealed(move)) is not None:
+                raise refusal
         page = read.prefix, read.by, read.after, read.limit
         listing = await self._read_txn(
             self._check_first([read.prefix], listings.list_closed_keys), *page

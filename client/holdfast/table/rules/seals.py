@@ -2,6 +2,7 @@
 
 Invariant: while `State.seal` is set, no lock is granted and no request joins a queue. Every rule that grants reads that one
 attribute. The records of `once` then change only through the holds that remain, and through the imports of the move.
+A listing of due keys is refused too, so that a forgotten reconciler learns of the seal even if it has nothing to do.
 
 The waiters are refused a bounded number at a time, newest first, so that no refusal unblocks another waiter. One that reaches
 its key or its timeout before its turn gets the same refusal.

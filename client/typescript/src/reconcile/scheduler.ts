@@ -149,6 +149,8 @@ export class Scheduler {
   async #queueOpenKeys(): Promise<void> {
     const found = new Map<string, [ClosedKey, Handler]>();
     for (const prefix of new Set(this.definitions.map((each) => each.key.prefix))) {
+      // A sealed cluster refuses only the listing of due keys.
+      await lookup.listPages(this.#core, { prefix, due: "doubts" }, this.#stop.signal).next();
       for (const by of ["pending", "in_doubt"]) {
         for await (const page of lookup.listPages(this.#core, { prefix, by }, this.#stop.signal)) {
           for (const closed of page) {

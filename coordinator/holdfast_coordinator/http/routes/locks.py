@@ -270,6 +270,8 @@ class LockHandlers:
         readable = select_readable_keys(get_identity(request), read.prefix)
 
         def page(machine: Machine, scan: KeyPageScan) -> views.ClosedPage:
+            if body.due is not None and machine.state.seal is not None:
+                raise context.convert_to_problem(get_identity(request), machine.state.seal)
             closed = fit_page(views.build_closed_key_view(machine.closure(k)) for k in scan.keys)
             is_cut = len(closed) < len(scan.keys)
             return views.ClosedPage(closed, closed[-1].key if is_cut else scan.following)
