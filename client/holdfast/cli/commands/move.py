@@ -180,6 +180,7 @@ def _print_move(
     print_line(f"moved and verified {moved.inventory.describe()}")
     print_line(f"{target.name} grants locks now, with fences above {moved.floor}")
     print_line(f"{source.name} stays sealed; give its workers the new address")
-    print_line(f"no lock could be taken for {format_duration(moved.sealed_seconds)} of this run")
+    if moved.sealed_seconds is not None:
+        print_line(f"no lock could be taken for {format_duration(moved.sealed_seconds)}")
     if incarnation is not None:
         print_line(advise_on_incarnation(incarnation))

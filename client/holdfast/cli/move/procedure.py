@@ -31,11 +31,12 @@ class Seals(NamedTuple):
 
 
 class Moved(NamedTuple):
-    """The verified records of a move, the floor of the target's fences, and for how long this run let neither store grant."""
+    """The verified records of a move, and the floor of the target's fences."""
 
     inventory: checks.Inventory
     floor: int
-    sealed_seconds: float
+    sealed_seconds: float | None = None
+    """For how long neither store has granted. A run that resumes does not know that."""
 
 
 class Rehearsal(NamedTuple):
@@ -81,7 +82,9 @@ def move(source: MovingStore, target: MovingStore, options: MoveOptions) -> Move
         seal = MoveState(move_id, "leaving", target.name, options.operator)
         seal = source.change(source_side.state, seal)
         print_notice(f"sealed {source.name}; no lock can be taken until the move is finished")
-        return _finish(source, target, Seals(seal, reserved), options, total)
+        sealed_at = boot_seconds()
+        moved = _finish(source, target, Seals(seal, reserved), options, total)
+        return moved._replace(sealed_seconds=boot_seconds() - sealed_at)
     seal = cast("MoveState", source_side.state)
     if start == "finished":
         source.change(seal, replace(seal, stage="left"))  # a failover may have undone that
@@ -99,7 +102,6 @@ def _finish(
     source: MovingStore, target: MovingStore, seals: Seals, options: MoveOptions, total: int | None
 ) -> Moved:
     """Drain, copy and verify two sealed stores, and open the target. `total` is the expected number of records."""
-    sealed_at = boot_seconds()
     drain(source, seals.source, options.wait_seconds)
     if not options.drops_checkpoints:
         checks.require_no_checkpoints(source)
@@ -108,7 +110,7 @@ def _finish(
     inherit_periods(source, target, seals.source.id, options.operator)
     source.change(seals.source, replace(seals.source, stage="left"))
     target.change(receiving, replace(receiving, stage="arrived"))
-    return Moved(verified.inventory, verified.floor, boot_seconds() - sealed_at)
+    return Moved(verified.inventory, verified.floor)
 
 
 def call_off(store: MovingStore, operator: str) -> MoveState | None:
