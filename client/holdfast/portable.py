@@ -131,8 +131,3 @@ def describe_seal(state: MoveState) -> str:
         f"this store is sealed, because the move from {state.other} is not verified yet. "
         "It grants once `holdfast move` has finished"
     )
-
-
-def describe_any_seal(state: MoveState | None) -> str | None:
-    """Return the text of `describe_seal` if a store in `state` is sealed, and None otherwise."""
-    return describe_seal(state) if state is not None and state.is_sealed else None

@@ -27,11 +27,21 @@ if TYPE_CHECKING:
     from holdfast.sessions.pool_jobs import ContextMark
     from holdfast.sessions.reentries import Reentries
     from holdfast.table.operations import ReleaseOutcome
-    from holdfast.timings import HoldTiming
     from holdfast.wire import AttemptMark
 
 type Loss = tuple[LossCode, str]
 """The cause of a lock's loss, and its description."""
+
+
+class HoldObserver(Protocol):
+    """What measures a hold (`timings.py`)."""
+
+    def note_end(self, hold: ClientHold) -> None:
+        """Learn that `hold` is lost, or that its release begins."""
+
+    def report(self, hold: ClientHold) -> None:
+        """Record the ended `hold`. Safe to repeat."""
+
 
 LEASE_EXPIRED_MESSAGE: Final = "the lease ran out before a renewal was acknowledged"
 
@@ -339,7 +349,7 @@ class ClientHold(Handover):
         self.checkpoint_number: int = 0
         self.on_end: Callable[[ClientHold], None] | None = None
         """The function to call when the lock is lost, or its release begins. Only the asynchronous client sets one."""
-        self.timing: HoldTiming | None = None
+        self.timing: HoldObserver | None = None
         """The measurement of the hold, if the client is instrumented."""
         self.has_worked: bool = False
         self.has_tried_completion: bool = False

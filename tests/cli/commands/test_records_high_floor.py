@@ -93,7 +93,9 @@ def test_python_api_warns_and_refuses_only_above_the_bound(caplog):
             hf.import_records(first.records, floor=first.floor, operator="olga")
 
 
-def test_cluster_with_a_higher_incarnation_takes_the_move_and_the_fences_keep_rising(start_restored):
+def test_cluster_with_a_higher_incarnation_takes_the_move_and_the_fences_keep_rising(
+    start_restored,
+):
     old = start_restored(INCARNATION, "--without-backup")
     with holdfast.connect_sync(old) as hf:
         store_results(hf, "p/1", "p/2")

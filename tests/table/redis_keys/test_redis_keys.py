@@ -103,9 +103,10 @@ def test_waiter_for_a_redis_key_is_granted_it_and_told_how_the_previous_lock_end
 def test_retried_force_release_does_not_release_the_next_holder():
     log, force = Log(), ForceRelease("k", 1, "stuck", "operator")
     log.write(("k", b"me"))
-    first = log.apply(force)
+    (first,) = log.apply(force)
     log.write(("k", b"you"))
-    assert log.apply(force) == first
+    (repeat,) = log.apply(force)
+    assert (repeat.tokens, repeat.floor, repeat.is_repeat) == (first.tokens, first.floor, True)
     assert log.machine.lock("k").holders[0].context == "you"
 
 

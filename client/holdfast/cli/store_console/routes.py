@@ -13,7 +13,7 @@ from holdfast.cli.store_console.overviews import Chain, Overview, Ranking
 from holdfast.connection.transport import NoResponse
 from holdfast.console import ConsoleHandlers
 from holdfast.payments.description import add_payment, name_decision
-from holdfast.portable import describe_any_seal
+from holdfast.portable import describe_seal
 from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, ReadMoveBody, StatusBody
@@ -125,7 +125,7 @@ class _Api:
         periods = msgspec.convert(await self._store.read(ListPeriodsBody()), views.PeriodsView)
         locks = {"in_doubt": len(doubts.closed), "has_more": doubts.next is not None}
         move = msgspec.convert(await self._store.read(ReadMoveBody()), views.MoveView).move
-        seal = describe_any_seal(move)
+        seal = describe_seal(move) if move is not None and move.is_sealed else None
         return {"name": self._store.name, "locks": locks, "periods": periods.periods, "seal": seal}
 
     async def _read_pause(self, request: web.Request) -> dict[str, object]:

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from holdfast.portable import describe_any_seal
 from holdfast.protocol.cluster.node_report import (
     BackupSummary,
     CallerView,
@@ -107,7 +106,7 @@ def build_node_report_view(
             admin=identity.has_right_on_any_key(Right.ADMIN),
             force_prefixes=list(identity.rights.get(Right.FORCE, ())),
         ),
-        seal=describe_any_seal(machine.state.move),
+        seal=None if machine.state.seal is None else machine.state.seal.detail,
     )
 
 
