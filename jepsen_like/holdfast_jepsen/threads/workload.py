@@ -197,6 +197,8 @@ class _Run:
         self.running: Counter[int] = Counter()
         self.used: set[int] = set()
         """The tokens under which a body has begun."""
+        self.worked: set[int] = set()
+        """The used tokens under which more than a lookup has run. A lookup has no effect, so its hold may end as unused."""
         self.body_faults: dict[int, Callable[[], None]] = {}
         """The faults to inject inside a body, by the number of tokens used so far."""
         self.lost: set[int] = set()
@@ -481,13 +483,15 @@ class _Run:
 
     def recover(self, key: str) -> int | holdfast.NotDone:
         self.report.reached["recover"] += 1
-        self.run_body(None)
+        self.run_body(None, is_lookup=True)
         return self.results[key][-1] if key in self.results else holdfast.NOT_DONE
 
     def locked_body(self, key: str) -> None:
         self.run_body(None)
 
-    def run_body(self, grant: holdfast.Grant | None, *, is_checked: bool = True) -> None:
+    def run_body(
+        self, grant: holdfast.Grant | None, *, is_checked: bool = True, is_lookup: bool = False
+    ) -> None:
         scheduler, profile = self.scheduler, sys.getprofile()
         sys.setprofile(None)
         with scheduler.atomic():
@@ -498,6 +502,8 @@ class _Run:
             self.check_lease(grant)
         self.running[grant.token] += 1
         self.used.add(grant.token)
+        if not is_lookup:
+            self.worked.add(grant.token)
         if (fault := self.body_faults.pop(len(self.used), None)) is not None:
             fault()
         scheduler.wait(seconds=self.rng.choice(self.body_seconds))
@@ -520,7 +526,7 @@ class _Run:
             self.check_outcome(operation.token, getattr(operation, "outcome", "clean"))
 
     def check_outcome(self, token: int, outcome: str) -> None:
-        if outcome == "unused" and token in self.used:
+        if outcome == "unused" and token in self.worked:
             self.report.violations.append(f"token {token} was released as unused after its body")
         # An interrupted caller may have had the grant, and release it before its body begins.
         has_signal = self.report.reached["interrupt"] or self.report.reached[RELEASING_HANDLER]
