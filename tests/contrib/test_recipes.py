@@ -501,7 +501,7 @@ def test_failed_tick_is_repeated_only_with_recover_and_the_next_tick_runs(
     fleet: Fleet, locks, failure: str, is_safe_to_repeat: bool
 ) -> None:
     advice = SAFE_TO_REPEAT[1].removeprefix("wait=None, ").replace("tick", "day")
-    assert f"`{advice}`" in PAGE.with_name("once.md").read_text()
+    assert f"`{advice}`" in (ROOT / "docs/guide/once.md").read_text()
     first, second = fleet.start_replicas(2, *([SAFE_TO_REPEAT] if is_safe_to_repeat else []))
 
     def fail_while_the_other_waits() -> None:

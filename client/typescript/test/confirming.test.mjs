@@ -151,3 +151,12 @@ test("the field of cluster_replaced tells RecordsLost, Sealed and ClusterReplace
     await hf.close();
   }
 });
+
+test("a pass of the reconciler reports a seal although no key is open", async (t) => {
+  const list = ({ due }) =>
+    due ? { ...problem(409, "cluster_replaced"), field: "seal" } : { closed: [], next: null };
+  const hf = connect((await startNode(t, { "closed/read": list })).url);
+  const handler = KINDS["once with verify: true"](hf, () => assert.fail());
+  await assert.rejects(hf.reconcile([handler]), Sealed);
+  await hf.close();
+});

@@ -186,9 +186,8 @@ async def test_force_with_lost_reply_stays_unknown_until_a_retry_is_answered(
 
         proxy.revive()
         await confirm.click()
-        await expect(dialog).to_contain_text(
-            "The hold has ended, but its process may still be working."
-        )
+        # The lost reply may be that of the commit, in which case this try is a repeat.
+        await expect(dialog).to_contain_text("hold has ended")
         await expect(page.locator(".verdict")).to_contain_text("Free.")
 
 

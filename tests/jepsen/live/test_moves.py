@@ -56,7 +56,7 @@ def test_move_that_is_killed_in_its_copy_charges_nothing_twice(tmp_path):
     assert_valid(plan, tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(740)
 def test_export_and_import_without_a_seal_are_found_to_charge_twice(tmp_path, capsys):
     code = main(["moves", "sqlite", "sqlite", "--control", "--seeds=1", f"--out={tmp_path}"])
