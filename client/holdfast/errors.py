@@ -6,10 +6,10 @@ have taken effect raises `UnknownOutcome`.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.wire import CHECK_AFTER_MS_MAX, MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -316,10 +316,10 @@ class Pending(HoldfastError):
         self,
         message: str = "the provider has accepted the work, and will decide later",
         *,
-        check_after: Duration = CHECK_AFTER_SECONDS,
+        check_after: float | timedelta = CHECK_AFTER_SECONDS,
     ) -> None:
         super().__init__(message)
-        seconds = to_seconds(check_after)
+        seconds = check_after.total_seconds() if isinstance(check_after, timedelta) else check_after
         if not 0 <= seconds <= CHECK_AFTER_MS_MAX / MS_PER_SECOND:
             raise ValueError(f"check_after must be 0 seconds to a year, not {check_after!r}")
         self.check_after: float = float(seconds)
