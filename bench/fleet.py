@@ -96,11 +96,13 @@ NO_SQL_BATCHES: Final = {
     "holdfast.stores.sql.first_tries.FirstTries._suits_batch": "lambda *_: False"
 }
 FAST_PATHS: Final = {
-    "client": {"holdfast.connection.requester.Requester.send_on_fast_path": "lambda *_: None"},
-    "direct-stream": {"holdfast.blocking.thread_streams.STREAMS_MAX": "0"},
+    "client": {
+        "holdfast.stores.connection.requester.Requester.send_on_fast_path": "lambda *_: None"
+    },
+    "direct-stream": {"holdfast.api.blocking.thread_streams.STREAMS_MAX": "0"},
     "short-frames": {
-        "holdfast.blocking.direct_stream.SHORT_PAYLOAD_BYTES_MAX": "0",
-        "holdfast.blocking.direct_stream.encode_frame": (
+        "holdfast.api.blocking.direct_stream.SHORT_PAYLOAD_BYTES_MAX": "0",
+        "holdfast.api.blocking.direct_stream.encode_frame": (
             "lambda data, ws=import_module('websockets.frames'): ws.Frame(ws.BINARY, data).serialize(mask=True)"
         ),
     },
@@ -118,7 +120,7 @@ FAST_PATHS: Final = {
         "holdfast.stores.sql.postgresql.fast_attempts.PostgresAttempts.find_step": "lambda *_: None"
     },
     "sqlite-wakeups": {"holdfast.stores.sql.sqlite.wake_sockets.IS_SUPPORTED": "False"},
-    "redis-direct": {"holdfast.blocking.driver.can_call_directly": "lambda: False"},
+    "redis-direct": {"holdfast.api.blocking.driver.can_call_directly": "lambda: False"},
     "redis-batches": {"holdfast.stores.redis.store.BATCHED_SCRIPTS": "()"},
     "duplicates": {
         "holdfast_coordinator.node.duplicates.DuplicateResponder.try_take": "lambda *_: False"

@@ -29,8 +29,8 @@ from measuring import cpu_seconds, parse_peak_mib, read_peak_mib
 
 import holdfast
 from holdfast import wire
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.stores.sql.schema import tables
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.servers.mysql import MysqlServer
 from holdfast_jepsen.servers.postgres import PostgresServer

@@ -9,11 +9,11 @@ The response is one line with the totals of all processes. All of them exit at t
 
 from __future__ import annotations
 
-import importlib
 import inspect
 import json
 import multiprocessing
 import os
+import pkgutil
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -136,7 +136,7 @@ def fork_workers(
 def main() -> None:
     client, address = sys.argv[1], json.loads(sys.argv[2])
     processes, concurrency = map(int, sys.argv[3:])
-    importlib.import_module(CLIENTS[client][0])
+    pkgutil.resolve_name(CLIENTS[client][0])
     pipes = list(fork_workers(client, address, processes, concurrency))
     worker = Worker(client, address, 0, processes, concurrency)
     for line in sys.stdin:

@@ -55,7 +55,7 @@ def without_lease_pause(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def rare_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a long TTL keep renewals out of a test that counts or interrupts the requests to a SQL or Redis store."""
-    monkeypatch.setattr("holdfast.sessions.session.PACE_TTL_SECONDS_MAX", math.inf)
+    monkeypatch.setattr("holdfast.locks.sessions.session.PACE_TTL_SECONDS_MAX", math.inf)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

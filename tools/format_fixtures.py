@@ -35,7 +35,6 @@ import msgpack
 import msgspec
 import redis.asyncio
 
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.table.formats.codec import decode_entry, encode_operation
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits, Quota
@@ -81,6 +80,7 @@ from holdfast.table.operations import (
     Terms,
     Withdraw,
 )
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from holdfast.wire import build_error_result
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.raft.core import messages

@@ -36,7 +36,7 @@ messages:
   request_parts:
     holdfast.protocol.bodies:
       Attempt: OnceAttemptBody
-    holdfast.portable:
+    holdfast.table.portable:
       PortableRecord: PortableRecord
       PortableDoubt: PortableDoubt
       MoveState: MoveState

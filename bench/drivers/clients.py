@@ -242,22 +242,22 @@ def _require(succeeded: object) -> None:
 
 
 CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
-    "holdfast": ("holdfast.blocking.client", connect_holdfast),
-    "holdfast-payment": ("holdfast.blocking.client", connect_holdfast_payment),
-    "holdfast-duplicate": ("holdfast.blocking.client", connect_holdfast_duplicate),
-    "holdfast-once": ("holdfast.blocking.client", connect_holdfast_once),
-    "holdfast-keep": ("holdfast.blocking.client", partial(connect_holdfast_once, is_full=True)),
-    "store": ("holdfast.blocking.client", stores.connect_holdfast),
-    "store-hot": ("holdfast.blocking.client", partial(stores.connect_holdfast, is_hot=True)),
+    "holdfast": ("holdfast:connect_sync", connect_holdfast),
+    "holdfast-payment": ("holdfast:connect_sync", connect_holdfast_payment),
+    "holdfast-duplicate": ("holdfast:connect_sync", connect_holdfast_duplicate),
+    "holdfast-once": ("holdfast:connect_sync", connect_holdfast_once),
+    "holdfast-keep": ("holdfast:connect_sync", partial(connect_holdfast_once, is_full=True)),
+    "store": ("holdfast:connect_sync", stores.connect_holdfast),
+    "store-hot": ("holdfast:connect_sync", partial(stores.connect_holdfast, is_hot=True)),
     "plain": ("time", stores.connect_plain),
     "plain-hot": ("time", partial(stores.connect_plain, is_hot=True)),
     "plain-each-thread": ("time", stores.connect_plain_for_each_thread),
     "plain-async": ("time", stores.connect_plain_async),
     "plain-unprepared": ("time", partial(stores.connect_plain, prepares=False)),
     "plain-unprepared-hot": ("time", partial(stores.connect_plain, is_hot=True, prepares=False)),
-    "semaphore": ("holdfast.blocking.client", semaphores.connect_holdfast),
+    "semaphore": ("holdfast:connect_sync", semaphores.connect_holdfast),
     "semaphore-scarce": (
-        "holdfast.blocking.client",
+        "holdfast:connect_sync",
         partial(semaphores.connect_holdfast, is_scarce=True),
     ),
     "peer-semaphore": ("redis_semaphore", semaphores.connect_peer),
@@ -273,4 +273,4 @@ CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "etcd": ("peers.etcd_client", connect_etcd),
     "etcd-async": ("peers.etcd_client", connect_etcd_async),
 }
-"""Each client's module, which is imported before the workers fork, and its `connect_*` function."""
+"""What each client imports before the workers fork, and its `connect_*` function."""

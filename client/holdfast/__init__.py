@@ -46,22 +46,18 @@ from holdfast.errors import (
     Unreachable,
     Unsuitable,
 )
-from holdfast.exits import release_on_sigterm
-from holdfast.grant import Grant, current_grant
+from holdfast.locks.grant import Grant, current_grant
+from holdfast.runtime.exits import release_on_sigterm
 
 if TYPE_CHECKING:
-    from holdfast.async_grant import AsyncGrant, SharedGrant
-    from holdfast.blocking import BlockingGrant, BlockingLock, Client, connect_sync
-    from holdfast.blocking.election import BlockingElection, BlockingLeadership
-    from holdfast.blocking.watch import BlockingWatch
-    from holdfast.client import AsyncClient, connect
-    from holdfast.connection.credentials import (
-        Credentials,
-        credentials_from_environment,
-        tls_context,
-    )
-    from holdfast.election import Election, Leader, Leadership
-    from holdfast.lock import Lock
+    from holdfast.api.asynchronous import AsyncClient, connect
+    from holdfast.api.blocking import BlockingGrant, BlockingLock, Client, connect_sync
+    from holdfast.api.blocking.election import BlockingElection, BlockingLeadership
+    from holdfast.api.blocking.watch import BlockingWatch
+    from holdfast.locks.async_grant import AsyncGrant, SharedGrant
+    from holdfast.locks.election import Election, Leader, Leadership
+    from holdfast.locks.lock import Lock
+    from holdfast.locks.watch import Watch
     from holdfast.once import DAY, NOT_DONE, NotDone
     from holdfast.payments.outcomes import (
         UNKNOWN,
@@ -72,7 +68,6 @@ if TYPE_CHECKING:
         Reversed,
         Unknown,
     )
-    from holdfast.portable import MoveState, PortableRecord
     from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Doubt, Forced
     from holdfast.results.explanation import Blocker, Explanation
     from holdfast.results.locks import (
@@ -89,7 +84,12 @@ if TYPE_CHECKING:
     from holdfast.results.records import HistoryGap, HistoryPage, LateWrite, Record, Restarted
     from holdfast.results.reports import NodeReport
     from holdfast.results.transfer import ImportResult, RecordPage, VerificationPeriod
-    from holdfast.watch import Watch
+    from holdfast.stores.connection.credentials import (
+        Credentials,
+        credentials_from_environment,
+        tls_context,
+    )
+    from holdfast.table.portable import MoveState, PortableRecord
 
 __all__ = [
     "DAY",
@@ -183,14 +183,14 @@ __all__ = [
 ]
 
 _LAZY_NAMES = {
-    "async_grant": ("AsyncGrant", "SharedGrant"),
-    "blocking": ("BlockingGrant", "BlockingLock", "Client", "connect_sync"),
-    "blocking.election": ("BlockingElection", "BlockingLeadership"),
-    "blocking.watch": ("BlockingWatch",),
-    "client": ("AsyncClient", "connect"),
-    "connection.credentials": ("Credentials", "credentials_from_environment", "tls_context"),
-    "election": ("Election", "Leader", "Leadership"),
-    "lock": ("Lock",),
+    "locks.async_grant": ("AsyncGrant", "SharedGrant"),
+    "api.blocking": ("BlockingGrant", "BlockingLock", "Client", "connect_sync"),
+    "api.blocking.election": ("BlockingElection", "BlockingLeadership"),
+    "api.blocking.watch": ("BlockingWatch",),
+    "api.asynchronous": ("AsyncClient", "connect"),
+    "stores.connection.credentials": ("Credentials", "credentials_from_environment", "tls_context"),
+    "locks.election": ("Election", "Leader", "Leadership"),
+    "locks.lock": ("Lock",),
     "once": ("DAY", "NOT_DONE", "NotDone"),
     "payments.outcomes": (
         "UNKNOWN",
@@ -201,7 +201,7 @@ _LAZY_NAMES = {
         "Reversed",
         "Unknown",
     ),
-    "portable": ("MoveState", "PortableRecord"),
+    "table.portable": ("MoveState", "PortableRecord"),
     "results.closed": ("Blocked", "Checkpoint", "ClosedPage", "Closure", "Doubt", "Forced"),
     "results.explanation": ("Blocker", "Explanation"),
     "results.locks": (
@@ -218,7 +218,7 @@ _LAZY_NAMES = {
     "results.records": ("HistoryGap", "HistoryPage", "LateWrite", "Record", "Restarted"),
     "results.reports": ("NodeReport",),
     "results.transfer": ("ImportResult", "RecordPage", "VerificationPeriod"),
-    "watch": ("Watch",),
+    "locks.watch": ("Watch",),
 }
 """The public names that are imported at first use, by submodule."""
 _MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for name in names}
@@ -233,6 +233,8 @@ if "eventlet" not in sys.modules and importlib.util.find_spec("eventlet") is Non
 def __getattr__(name: str) -> object:
     if name in _MODULE_BY_NAME:
         return getattr(importlib.import_module(f"holdfast.{_MODULE_BY_NAME[name]}"), name)
+    if name in ("options", "tracing"):  # the manual shows these after a plain `import holdfast`
+        return importlib.import_module(f"holdfast.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -32,7 +32,7 @@ def holdfast_cluster() -> Iterator[Cluster]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
     """Clear the cached cluster ids before each test, so that clients accept a new cluster at an address used by an earlier test."""
-    if (module := sys.modules.get("holdfast.sessions.known_cluster")) is not None:
+    if (module := sys.modules.get("holdfast.locks.sessions.known_cluster")) is not None:
         module.get_shared_memory.cache_clear()
 
 

@@ -24,7 +24,7 @@ from typing import Any, Final
 import msgpack
 
 from holdfast.errors import HoldfastError
-from holdfast.text.small_files import UnreadableFile, require_utf8
+from holdfast.runtime.text.small_files import UnreadableFile, require_utf8
 
 FORMAT: Final = 1
 FORMAT_WITH_RESTORES: Final = 2

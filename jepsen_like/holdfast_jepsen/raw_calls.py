@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from holdfast.connection.error_responses import http_status_of_error
 from holdfast.protocol.bodies import Decoder
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.routes import PATHS
+from holdfast.stores.connection.error_responses import http_status_of_error
 from holdfast.wire import API_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from holdfast.connection.transport import Transport
     from holdfast.protocol.requests import Request
+    from holdfast.stores.connection.transport import Transport
 
 _TYPES: Final = {path: request_type for request_type, path in PATHS.items()}
 

@@ -14,9 +14,9 @@ from holdfast.cli.commands import doctor
 from holdfast.cli.formatting import format_lock
 from holdfast.cli.output import print_json, print_line, print_notice
 from holdfast.cli.run import lock_runner
-from holdfast.health.diagnosis import Finding
+from holdfast.monitoring.health.diagnosis import Finding
 from holdfast.results.parsing import parse_lock_info
-from holdfast.text.escaping import escape_unprintable, escape_unprintable_in_json
+from holdfast.runtime.text.escaping import escape_unprintable, escape_unprintable_in_json
 from holdfast_coordinator.process import logs
 from holdfast_coordinator.process.logs import LogSettings
 

@@ -18,10 +18,10 @@ import pytest
 from aiohttp import web
 
 from holdfast import wire
-from holdfast.client import AsyncClient
+from holdfast.api.asynchronous import AsyncClient
+from holdfast.locks.settings import Ports, Settings
 from holdfast.protocol.routes import PATHS
 from holdfast.runtime.clock import BootClock
-from holdfast.settings import Ports, Settings
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.table.limits.definitions import Limits

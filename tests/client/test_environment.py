@@ -6,8 +6,8 @@ import pytest
 import trustme
 
 import holdfast
-from holdfast.sessions.hold import Hooks
-from holdfast.settings import Omitted, settings_of
+from holdfast.locks.sessions.hold import Hooks
+from holdfast.locks.settings import Omitted, settings_of
 
 NODE = "https://a.example:7601"
 

@@ -59,10 +59,10 @@ NOT_FOR_A_LOCK = {
     *LOCK_TABLE,
     "holdfast.once",
     "holdfast.payments",
-    "holdfast.health",
-    "holdfast.election",
-    "holdfast.watch",
-    "holdfast.keys.key_templates",
+    "holdfast.monitoring.health",
+    "holdfast.locks.election",
+    "holdfast.locks.watch",
+    "holdfast.locks.keys.key_templates",
     "holdfast.protocol.cluster.node_report",
     "holdfast.results.transfer",
     "aiohttp",  # which parses the system's certificates twice
@@ -110,8 +110,11 @@ def test_blocking_client_of_a_cluster_imports_its_transport_before_the_first_cal
 
 
 def test_lock_command_imports_only_what_a_lock_needs() -> None:
-    modules = loaded("import holdfast.cli.app, holdfast.cli.commands.lock, holdfast.client")
-    assert modules & {*NOT_FOR_A_LOCK, "rich"} == {"holdfast.health"}  # which explains a denial
+    modules = loaded(
+        "import holdfast.cli.app, holdfast.cli.commands.lock, holdfast.api.asynchronous"
+    )
+    explains_denials = "holdfast.monitoring.health"
+    assert modules & {*NOT_FOR_A_LOCK, "rich"} == {explains_denials}
 
 
 def test_importing_exceptions_loads_no_network_library() -> None:
@@ -121,12 +124,12 @@ def test_importing_exceptions_loads_no_network_library() -> None:
 def test_plain_import_offers_submodules_and_keeps_no_mock() -> None:
     program = """
 import holdfast, unittest.mock
-holdfast.keys, holdfast.sessions, holdfast.wire, holdfast.errors, holdfast.exits
-with unittest.mock.patch("holdfast.grant.current_grant"):
+holdfast.wire, holdfast.errors, holdfast.options.LockKeywords, holdfast.tracing.instrument
+with unittest.mock.patch("holdfast.locks.grant.current_grant"):
     holdfast.current_grant
-assert holdfast.current_grant is holdfast.grant.current_grant
+assert holdfast.current_grant is holdfast.locks.grant.current_grant
 """
-    assert "holdfast.grant" in loaded(program)
+    assert "holdfast.locks.grant" in loaded(program)
 
 
 def test_except_clause_needs_no_import() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast.options import LockKeywords, LockOptions
+from holdfast.locks.options import LockKeywords, LockOptions
 
 CLIENTS = (holdfast.AsyncClient, holdfast.Client)
 

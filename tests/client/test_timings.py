@@ -19,11 +19,11 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from sqlalchemy.orm import Session
 
 import holdfast
-from holdfast import timings, tracing
-from holdfast.connection import admission
 from holdfast.contrib.mutex import Mutex
 from holdfast.contrib.prometheus import ClientMetrics
-from holdfast.grant import hold_of
+from holdfast.locks import timings, tracing
+from holdfast.locks.grant import hold_of
+from holdfast.stores.connection import admission
 from kit.payments import PAID, Shop
 from kit.timings import durations
 from kit.waiting import until

@@ -13,13 +13,13 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 import holdfast
-from holdfast.connection.http import HttpTransport
+from holdfast.locks.sessions import endpoint_check
+from holdfast.locks.sessions.hold import Hooks
+from holdfast.locks.settings import Ports, settings_of
 from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import RenewBody, StatusBody
 from holdfast.protocol.routes import PATHS
-from holdfast.sessions import endpoint_check
-from holdfast.sessions.hold import Hooks
-from holdfast.settings import Ports, settings_of
+from holdfast.stores.connection.http import HttpTransport
 from kit.cluster import run_in_background
 from kit.command import holdfast_command
 from kit.disasters import port_of
@@ -27,7 +27,7 @@ from kit.proxy import Proxy
 from kit.waiting import until
 
 if TYPE_CHECKING:
-    from holdfast.connection.transport import Response
+    from holdfast.stores.connection.transport import Response
 
 REFUSAL = "lead to different clusters"
 

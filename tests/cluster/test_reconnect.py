@@ -16,9 +16,9 @@ import pytest
 import trustme
 
 import holdfast
-from holdfast.connection import activity, rebalancing
+from holdfast.locks.settings import Ports, Settings
 from holdfast.runtime.clock import BootClock
-from holdfast.settings import Ports, Settings
+from holdfast.stores.connection import activity, rebalancing
 from kit.command import holdfast_command
 from kit.waiting import until
 
@@ -129,13 +129,13 @@ class Fleet:
 
 @pytest.fixture
 async def fleet(tmp_path, new_cluster, monkeypatch):
-    monkeypatch.setattr("holdfast.connection.hedger.Hedger.try_hedge", lambda *_: False)
+    monkeypatch.setattr("holdfast.stores.connection.hedger.Hedger.try_hedge", lambda *_: False)
     monkeypatch.setattr(
-        "holdfast.connection.hedging.HedgePolicy.try_leave_slow_node", lambda *_: False
+        "holdfast.stores.connection.hedging.HedgePolicy.try_leave_slow_node", lambda *_: False
     )
     for module in ("http", "stream.stream_transport"):
         for limit in ("CONNECT_SECONDS_MAX", "HANDSHAKE_SECONDS_MAX"):
-            monkeypatch.setattr(f"holdfast.connection.{module}.{limit}", PATIENCE_SECONDS)
+            monkeypatch.setattr(f"holdfast.stores.connection.{module}.{limit}", PATIENCE_SECONDS)
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     certificate = authority.issue_cert("127.0.0.1")

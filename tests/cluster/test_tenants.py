@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 import holdfast
-from holdfast.connection import admission
+from holdfast.stores.connection import admission
 from holdfast_jepsen.raw_calls import RawResponse, raw_call
 from kit.cluster import ClusterFactory
 from kit.waiting import until

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import holdfast
-from holdfast.connection import admission
+from holdfast.stores.connection import admission
 from kit.waiting import until
 
 CALLS = 60

@@ -18,9 +18,9 @@ import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.stores.sql.calls import loss_checks
 from holdfast.stores.sql.schema import tables
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from holdfast_jepsen.servers.postgres import PostgresServer
 from kit.command import run as run_command
 from kit.pgbouncer import PgBouncer

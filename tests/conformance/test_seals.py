@@ -10,7 +10,12 @@ from msgspec.structs import replace
 
 import holdfast
 from holdfast import MoveState
-from holdfast.portable import MOVE_ADDRESS_BYTES_MAX, PortableDoubt, PortableRecord, describe_seal
+from holdfast.table.portable import (
+    MOVE_ADDRESS_BYTES_MAX,
+    PortableDoubt,
+    PortableRecord,
+    describe_seal,
+)
 
 from .sites import Stall
 

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 import holdfast
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.stores.memory.counter_file import CounterFile
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from kit.providers import OnceProvider
 
 from .sites import Site, Stall

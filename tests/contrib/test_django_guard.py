@@ -17,11 +17,11 @@ from django.test import override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
 from sqlalchemy import create_engine, inspect, make_url
 
-from holdfast.blocking.cluster_calls import BlockingClusterCalls
+from holdfast.api.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.contrib._django_address import build_address
 from holdfast.contrib.celery import LockedTask, OnceTask, client_of
 from holdfast.contrib.django import LockedCommand, get_client
-from holdfast.portable import MoveState
+from holdfast.table.portable import MoveState
 from holdfast.testing import check_handler
 from kit.django_projects import append_to_files, build_database_settings, run_python
 from kit.mysql import to_sqlalchemy_url

@@ -10,7 +10,7 @@ from django.db import models
 from django.utils.functional import SimpleLazyObject, lazystr
 from pydantic import SecretStr
 
-from holdfast.keys.key_templates import KeyTemplates
+from holdfast.locks.keys.key_templates import KeyTemplates
 
 
 class Pay(models.Model):

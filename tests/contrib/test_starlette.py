@@ -76,7 +76,7 @@ def test_lock_owner_defaults_to_the_worker_process_when_the_app_was_created_befo
     locks: Locks, signals: Signals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = application("one", locks, signals)
-    monkeypatch.setattr("holdfast.settings.process_owner", lambda: "host:worker")
+    monkeypatch.setattr("holdfast.locks.settings.process_owner", lambda: "host:worker")
     with TestClient(app), locks.client() as client:
         signals.wait_for("one leads")
         assert [each.owner for each in client.read_lock(KEY).holders] == ["host:worker"]

@@ -14,8 +14,8 @@ from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Literal
 
 import holdfast
-from holdfast.options import build_hooks
-from holdfast.settings import Ports, settings_of
+from holdfast.locks.options import build_hooks
+from holdfast.locks.settings import Ports, settings_of
 from interruption.local_nodes import FOLLOWER, HOST, LEADER, TTL_SECONDS, LocalNodes, local_nodes
 from interruption.stepped_loop import LoopClock, running_loop
 

@@ -13,12 +13,12 @@ from contextlib import suppress
 import pytest
 
 import holdfast
-from holdfast.blocking import direct_stream, thread_streams
-from holdfast.blocking.direct_stream import DirectStream
-from holdfast.blocking.loop_thread import LoopThread
-from holdfast.locking.acquire_loop import AcquireLoop
-from holdfast.options import DEFAULTS
-from holdfast.settings import Ports, Settings
+from holdfast.api.blocking import direct_stream, thread_streams
+from holdfast.api.blocking.direct_stream import DirectStream
+from holdfast.api.blocking.loop_thread import LoopThread
+from holdfast.locks.acquiring.acquire_loop import AcquireLoop
+from holdfast.locks.options import DEFAULTS
+from holdfast.locks.settings import Ports, Settings
 from holdfast.table.operations import CloseSession
 from interruption.blocking_sweeps import nodes_on_a_thread
 from interruption.driver_steps import at_every_step
@@ -39,7 +39,7 @@ def cluster(monkeypatch):
     """Yield local nodes, with blocking clients patched to open a stream at a thread's first call and never to hedge."""
     monkeypatch.setattr(thread_streams, "CALLS_BEFORE_OPENING", 0)
     monkeypatch.setattr(thread_streams, "HEDGE_DELAY_SECONDS", PATIENCE_SECONDS)
-    monkeypatch.setattr("holdfast.connection.hedger.Hedger.try_hedge", lambda *_: False)
+    monkeypatch.setattr("holdfast.stores.connection.hedger.Hedger.try_hedge", lambda *_: False)
     with nodes_on_a_thread() as (nodes, run):
         nodes.run = run
         yield nodes
@@ -151,7 +151,7 @@ def test_payment_is_recorded_before_it_is_booked_and_uses_the_event_loop_only_fo
 
 
 def test_fast_call_on_a_direct_stream_ends_a_row_of_slow_responses(hf, monkeypatch, loop_calls):
-    monkeypatch.setattr("holdfast.connection.hedger.HEDGE_DELAY_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr("holdfast.stores.connection.hedger.HEDGE_DELAY_SECONDS", PATIENCE_SECONDS)
     cycle(hf, "opens the stream")
     loop_calls.clear()
     policy = hf._ensure_loop_thread().core.requester.hedger.policy

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from holdfast.blocking.lock import BlockingLock
-from holdfast.locking.acquiring import Acquirer
-from holdfast.sessions.session import Session
+from holdfast.api.blocking.lock import BlockingLock
+from holdfast.locks.acquiring.acquiring import Acquirer
+from holdfast.locks.sessions.session import Session
 from holdfast_coordinator.http.stream.connection import StreamConnection
 from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
 from interruption import async_sweeps, blocking_sweeps

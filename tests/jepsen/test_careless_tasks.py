@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from holdfast.blocking import calling_task
-from holdfast.sessions import callers, holds
+from holdfast.api.blocking import calling_task
+from holdfast.locks.sessions import callers, holds
 from holdfast_jepsen.threads.careless_tasks import ROUTES, WRAPPINGS, run_seed
 
 SEEDS = range(40)

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from holdfast.connection.error_responses import response_from_http
-from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol.requests import Request
+from holdfast.stores.connection.error_responses import response_from_http
+from holdfast.stores.connection.transport import NoResponse, NotSent, Response
 from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.history import History, Lease, ObservedHolder, Operation
 from holdfast_jepsen.rng import Rng

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientSession
 
-from holdfast.watch import Watch
+from holdfast.locks.watch import Watch
 from holdfast_jepsen.command import main
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.stories import search

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 import holdfast
-from holdfast.blocking.driver import BlockingDriver
-from holdfast.blocking.loop_thread import LoopThread
-from holdfast.sessions.claim_tables import KeyClaims
-from holdfast.sessions.claims import Claim
-from holdfast.sessions.hold import ClientHold
-from holdfast.sessions.session import Session
-from holdfast.transactions.keeping import KeepingBlock
+from holdfast.api.blocking.driver import BlockingDriver
+from holdfast.api.blocking.loop_thread import LoopThread
+from holdfast.locks.sessions.claim_tables import KeyClaims
+from holdfast.locks.sessions.claims import Claim
+from holdfast.locks.sessions.hold import ClientHold
+from holdfast.locks.sessions.session import Session
+from holdfast.locks.transactions.keeping import KeepingBlock
 from holdfast_jepsen.threads import workload
 from holdfast_jepsen.threads.network import LOOP_FAULTS, STREAM_FAULTS
 from holdfast_jepsen.threads.workload import (
@@ -54,8 +54,11 @@ def test_harness_knows_every_mutex_under_which_it_may_switch_threads():
         if workload._is_traced(str(path))
         for _ in re.findall(r"threading\.(?:R?Lock|Condition)[()]", path.read_text())
     )
-    replaced = {"blocking/client.py": 2, "locking/core.py": 1}
-    with_timeout, only_for_unpickled = "blocking/thread_streams.py", "blocking/loop_thread.py"
+    replaced = {"api/blocking/client.py": 2, "locks/acquiring/core.py": 1}
+    with_timeout, only_for_unpickled = (
+        "api/blocking/thread_streams.py",
+        "api/blocking/loop_thread.py",
+    )
     assert mutexes == replaced | {with_timeout: 1, only_for_unpickled: 1}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from holdfast.connection.activity import BUSY_CALLS
+from holdfast.stores.connection.activity import BUSY_CALLS
 
 
 def make_busy(endpoints):

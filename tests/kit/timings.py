@@ -8,7 +8,8 @@ import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 
-from holdfast import timings, tracing
+from holdfast import tracing
+from holdfast.locks import timings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -19,8 +19,8 @@ import pytest
 import redis
 
 import holdfast
-from holdfast.blocking import driver
-from holdfast.blocking.loop_thread import LoopThread
+from holdfast.api.blocking import driver
+from holdfast.api.blocking.loop_thread import LoopThread
 from holdfast.runtime import threads
 from holdfast.stores import direct_calls
 from holdfast.stores.base import StoreAcquireRequest

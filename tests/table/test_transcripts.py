@@ -29,7 +29,6 @@ import pytest
 from msgspec.structs import asdict
 
 from holdfast import wire
-from holdfast.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.protocol.record_calls import build_periods_view
 from holdfast.table.event_log import EventRecord
 from holdfast.table.formats.codec import decode_entry
@@ -67,6 +66,7 @@ from holdfast.table.operations import (
     Withdraw,
 )
 from holdfast.table.outcomes import ClosedView, Previous, Refused, StoredCheckpoint, TableOutcome
+from holdfast.table.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.wire import NO_ATTEMPT_DETAILS, DoubtView
 from holdfast_jepsen.doubles.entries import encode_entry
 

@@ -20,11 +20,11 @@ from sqlalchemy import Engine, Pool, event, orm, text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import holdfast
-import holdfast.blocking.client
+import holdfast.api.blocking.client
+import holdfast.locks.transactions.sqlalchemy.session_uses
+import holdfast.locks.transactions.sqlalchemy.uses  # imported before the forks, which is faster
 import holdfast.payments.function
 import holdfast.stores.memory.transport
-import holdfast.transactions.sqlalchemy.session_uses
-import holdfast.transactions.sqlalchemy.uses  # imported before the forks, which is faster
 
 WITHIN_SECONDS = 50
 PAID = holdfast.Paid("ch_1")

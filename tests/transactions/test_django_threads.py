@@ -14,8 +14,8 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
 import holdfast
-from holdfast.locking import transaction_waits
-from holdfast.sessions.hold import ClientHold
+from holdfast.locks.acquiring import transaction_waits
+from holdfast.locks.sessions.hold import ClientHold
 from kit.waiting import until
 
 from .test_transactions import CREATE, DjangoDatabase, open_shop, rolled_back

@@ -20,9 +20,9 @@ from django.db import connections, transaction
 import holdfast
 from holdfast.contrib.celery import LockedTask, client_of
 from holdfast.contrib.django import LockedCommand, get_client
+from holdfast.locks.transactions.django_commits import NEWEST_LOCKS_CHECKED
+from holdfast.locks.transactions.kept_locks import _KeptLock
 from holdfast.runtime import exit_codes
-from holdfast.transactions.django_commits import NEWEST_LOCKS_CHECKED
-from holdfast.transactions.kept_locks import _KeptLock
 from kit.timings import durations
 from kit.waiting import block_until
 

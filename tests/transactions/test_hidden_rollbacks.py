@@ -14,9 +14,9 @@ from django.db import transaction
 from psycopg import sql
 from sqlalchemy.orm import Session
 
-from holdfast.transactions import handlers
-from holdfast.transactions.sqlalchemy import tracking
-from holdfast.transactions.sqlalchemy.handler_writes import HandlerWrites
+from holdfast.locks.transactions import handlers
+from holdfast.locks.transactions.sqlalchemy import tracking
+from holdfast.locks.transactions.sqlalchemy.handler_writes import HandlerWrites
 from kit.waiting import block_until
 
 from .test_transactions import (

@@ -17,9 +17,9 @@ from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.contrib.celery import OnceTask, client_of
-from holdfast.locking import transaction_waits
+from holdfast.locks.acquiring import transaction_waits
+from holdfast.locks.transactions.statements import StatementWatch
 from holdfast.testing import Cluster
-from holdfast.transactions.statements import StatementWatch
 from kit.deploys import deploy
 from kit.waiting import block_until, until
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.transactions.frameworks import TransactionOption
+from holdfast.locks.transactions.frameworks import TransactionOption
 
 pytestmark = pytest.mark.slow
 

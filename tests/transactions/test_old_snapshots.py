@@ -13,7 +13,7 @@ from django.db import connections
 from sqlalchemy import orm, text
 
 import holdfast
-from holdfast.transactions.snapshot_watch import reads_snapshot
+from holdfast.locks.transactions.snapshot_watch import reads_snapshot
 from kit.deploys import deploy
 
 from .test_transaction_questions import MYSQL, PAID, POSTGRES, READ, define_payment, shop, url

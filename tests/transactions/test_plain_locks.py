@@ -17,9 +17,9 @@ from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.contrib.mutex import Mutex
-from holdfast.locking import transaction_waits
-from holdfast.transactions import uses
-from holdfast.transactions.watched_locks import WatchedLock
+from holdfast.locks.acquiring import transaction_waits
+from holdfast.locks.transactions import uses
+from holdfast.locks.transactions.watched_locks import WatchedLock
 from kit.waiting import block_until, until
 
 from .test_transactions import both, only_alchemy, only_django, open_shop, rolled_back
@@ -322,7 +322,7 @@ def test_program_without_a_framework_loads_none_of_this():
     program = (
         "import sys, holdfast\n"
         "with holdfast.connect_sync('memory://') as hf, hf.lock('k'):\n"
-        "    print([it for it in sys.modules if it.startswith(('django', 'sqlalchemy', 'holdfast.transactions'))])"
+        "    print([it for it in sys.modules if it.startswith(('django', 'sqlalchemy', 'holdfast.locks.transactions'))])"
     )
     ran = subprocess.run(  # noqa: S603 - a constant program
         [sys.executable, "-c", program], capture_output=True, text=True, check=True

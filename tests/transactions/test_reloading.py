@@ -29,7 +29,7 @@ from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import Mapped, Session, mapped_column, relationship, selectinload
 
 import holdfast
-from holdfast.transactions.sqlalchemy import loaded_objects, reloading
+from holdfast.locks.transactions.sqlalchemy import loaded_objects, reloading
 from kit.mysql import to_sqlalchemy_url
 
 

@@ -15,9 +15,9 @@ from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import holdfast
+from holdfast.locks.transactions.sqlalchemy import unflushed
+from holdfast.locks.transactions.uses import WatchedUse
 from holdfast.testing import Cluster
-from holdfast.transactions.sqlalchemy import unflushed
-from holdfast.transactions.uses import WatchedUse
 from holdfast_ledger import Ledger
 from kit.mysql import to_sqlalchemy_url
 from kit.waiting import until

@@ -425,7 +425,7 @@ def test_interrupted_release_before_a_rollback_leaves_no_rows_to_the_next_commit
         connection.commit()
         with hf.lock("k", transaction=connection):
             connection.execute(text(INSERT.format("o")))
-        monkeypatch.setattr("holdfast.blocking.client.run_flow", interrupt)
+        monkeypatch.setattr("holdfast.api.blocking.client.run_flow", interrupt)
         with pytest.raises(KeyboardInterrupt):
             connection.rollback()
         assert connection.execute(text("SELECT * FROM orders")).all() == []

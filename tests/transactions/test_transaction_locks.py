@@ -23,7 +23,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import holdfast
 from holdfast.contrib.django import get_client
 from holdfast.fencing.sql import SqlGuard, fences_table
-from holdfast.grant import hold_of
+from holdfast.locks.grant import hold_of
 from holdfast.testing import Cluster
 from kit.waiting import block_until, until
 

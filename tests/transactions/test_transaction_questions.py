@@ -14,7 +14,7 @@ from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import holdfast
-from holdfast.transactions.statements import StatementWatch
+from holdfast.locks.transactions.statements import StatementWatch
 from kit.deploys import deploy
 from kit.mysql import to_sqlalchemy_url
 

@@ -15,13 +15,13 @@ from aiohttp.test_utils import RawTestServer
 
 import holdfast
 from holdfast.cli.cluster.status_watch import format_status_line
-from holdfast.connection.error_responses import error_from_response, response_from_http
 from holdfast.errors import NotAllowed
-from holdfast.health.cluster_poll import ClusterPoll
-from holdfast.health.diagnosis import diagnose
+from holdfast.monitoring.health.cluster_poll import ClusterPoll
+from holdfast.monitoring.health.diagnosis import diagnose
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.protocol.decoding import decode_response
 from holdfast.results.reports import parse_node_report
+from holdfast.stores.connection.error_responses import error_from_response, response_from_http
 
 
 def read_report():

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from frozen_logs.replay import CHECKPOINT_ENTRIES, Log
 from frozen_logs.writer import LogWriter
 from holdfast import wire
-from holdfast.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.table import operations as ops
 from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL, SEALS_LEVEL
 from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.table.redis.redis_keys import SESSION_PREFIX, SMALL_VALUE_BYTES_MAX
 
 QUOTAS: Final = (Quota(prefix="quota/", holds=2), Quota(prefix="redis-db/4/", holds=1))

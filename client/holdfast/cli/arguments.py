@@ -18,8 +18,8 @@ from click.types import FloatRange, StringParamType
 
 from holdfast.cli.output import print_warning
 from holdfast.cli.streams import STANDARD_INPUT, STANDARD_OUTPUT, is_standard_output
+from holdfast.runtime.text.spelling import normalize_text
 from holdfast.runtime.wall_clock import utc_now
-from holdfast.text.spelling import normalize_text
 from holdfast.wire import KEY_BYTES_MAX, MS_PER_SECOND
 
 DATE_DIGITS: Final = 8

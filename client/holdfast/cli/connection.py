@@ -14,7 +14,9 @@ import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.output import fail, print_warning
-from holdfast.connection.credentials import (
+from holdfast.stores.address import mask_passwords, parse_store_address
+from holdfast.stores.capabilities import SQL_STORES
+from holdfast.stores.connection.credentials import (
     ENV_BEARER,
     ENV_BEARER_FILE,
     ENV_CA_FILE,
@@ -23,8 +25,6 @@ from holdfast.connection.credentials import (
     Credentials,
     build_credentials,
 )
-from holdfast.stores.address import mask_passwords, parse_store_address
-from holdfast.stores.capabilities import SQL_STORES
 from holdfast.stores.sqlite_paths import read_sqlite_path
 
 if TYPE_CHECKING:

@@ -15,10 +15,10 @@ import click
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.output import fail, print_error, write_stderr
-from holdfast.health import denials
+from holdfast.monitoring.health import denials
 from holdfast.runtime.extras import SERVER_PYTHON_MAX, install_command
 from holdfast.runtime.system_journal import is_journal
-from holdfast.text.escaping import shorten_lines
+from holdfast.runtime.text.escaping import shorten_lines
 
 
 def run_coroutine_or_exit[Result](main: Coroutine[Any, Any, Result]) -> Result:

@@ -16,7 +16,7 @@ from typing import Final
 
 import click
 
-from holdfast.text.escaping import escape_unprintable
+from holdfast.runtime.text.escaping import escape_unprintable
 
 INDENT: Final = "    "
 """The start of a line that continues a row of a table."""

@@ -12,7 +12,7 @@ import click
 
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.system_journal import add_priority, is_journal
-from holdfast.text.escaping import (
+from holdfast.runtime.text.escaping import (
     escape_keeping_newlines,
     escape_unprintable,
     escape_unprintable_in_json,

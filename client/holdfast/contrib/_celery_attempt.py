@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 from celery.exceptions import Retry
 
 from holdfast.errors import Pending
-from holdfast.grant import current_grant, hold_of, running_grant
-from holdfast.locking.flows import Call
+from holdfast.locks.acquiring.flows import Call
+from holdfast.locks.grant import current_grant, hold_of, running_grant
 from holdfast.once import NOT_DONE, OnceFunction
 from holdfast.runtime.functions import function_name
 

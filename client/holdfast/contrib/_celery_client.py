@@ -9,13 +9,13 @@ import functools
 import sys
 from typing import TYPE_CHECKING, Any
 
-from holdfast.blocking.client import Client, connect_sync
-from holdfast.blocking.write_guard import GuardedPorts, WriteGuard
+from holdfast.api.blocking.client import Client, connect_sync
+from holdfast.api.blocking.write_guard import GuardedPorts, WriteGuard
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from holdfast.options import LockOptions
+    from holdfast.locks.options import LockOptions
 
 
 def create_app_client(address: Any, options: dict[str, Any]) -> Client:

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.exceptions import ImproperlyConfigured
 
+from holdfast.locks.options import LockKeywords
 from holdfast.once import OnceKeywords
-from holdfast.options import LockKeywords
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -15,7 +15,7 @@ import typing
 from types import CellType, FunctionType, MethodType, NoneType, UnionType
 from typing import TYPE_CHECKING, Any
 
-from holdfast.keys.key_templates import ConvertedArgument
+from holdfast.locks.keys.key_templates import ConvertedArgument
 from holdfast.once.serialization.annotations import evaluate_function_hint, return_type
 from holdfast.once.serialization.pydantic_models import is_model
 from holdfast.runtime.functions import signature_of

@@ -38,17 +38,17 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
 
-from holdfast.blocking.client import Client, connect_sync
-from holdfast.blocking.write_guard import GuardedPorts
+from holdfast.api.blocking.client import Client, connect_sync
+from holdfast.api.blocking.write_guard import GuardedPorts
 from holdfast.contrib._django_address import build_address, is_test_database
 from holdfast.contrib._django_guard import RealStoreGuard
+from holdfast.locks.settings import Settings
 from holdfast.runtime.process_claims import ClaimScope
-from holdfast.settings import Settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.blocking.loop_thread import LoopThread
+    from holdfast.api.blocking.loop_thread import LoopThread
     from holdfast.runtime.contexts import ThreadHolderIdentity
 
 _DROP: Final = re.compile(r"""DROP DATABASE (?:IF EXISTS )?["`](?P<name>[^"`]+)["`]""")

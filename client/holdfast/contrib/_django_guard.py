@@ -27,16 +27,16 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from holdfast.blocking.write_guard import WriteGuard
+from holdfast.api.blocking.write_guard import WriteGuard
 from holdfast.contrib._django_address import build_address, is_test_database
 from holdfast.contrib._django_test_runs import is_replaced, is_test_run
-from holdfast.options import AttemptOptions
+from holdfast.locks.options import AttemptOptions
 from holdfast.runtime.logs import log
 from holdfast.stores.address import capabilities_of, mask_passwords
 from holdfast.stores.capabilities import MEMORY
 
 if TYPE_CHECKING:
-    from holdfast.options import LockOptions
+    from holdfast.locks.options import LockOptions
 
 _SETTING: Final = "HOLDFAST_ADDRESS"
 _REMEDY: Final = (

@@ -11,7 +11,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.text.small_files import UnreadableFile, decode_text
+from holdfast.runtime.text.small_files import UnreadableFile, decode_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -36,8 +36,7 @@ from celery.exceptions import Ignore, ImproperlyConfigured, Reject, Retry, SoftT
 from celery.utils.time import get_exponential_backoff_interval
 
 import holdfast
-from holdfast import tracing
-from holdfast.blocking.flows import LockScope, run_flow
+from holdfast.api.blocking.flows import LockScope, run_flow
 from holdfast.contrib._celery_attempt import (
     TaskAttempt,
     TaskFunction,
@@ -48,23 +47,24 @@ from holdfast.contrib._celery_client import create_app_client, find_client_of_te
 from holdfast.contrib._celery_options import refuse_key_without_base, refuse_misnamed_options
 from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
-from holdfast.exits import is_work_failure
-from holdfast.grant import current_grant, hold_of, running_grant
-from holdfast.keys.key_templates import KeyTemplates
-from holdfast.keys.key_twins import is_one_key
-from holdfast.keys.templated_keys import attach_template
+from holdfast.locks import tracing
+from holdfast.locks.grant import current_grant, hold_of, running_grant
+from holdfast.locks.keys.key_templates import KeyTemplates
+from holdfast.locks.keys.templated_keys import attach_template
+from holdfast.locks.options import LockOptions, SkippableOptions
+from holdfast.locks.transactions import keeping
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.once.collisions import register_template, share_templates
-from holdfast.options import LockOptions, SkippableOptions
 from holdfast.payments.function import register_outcomes
+from holdfast.protocol.key_twins import is_one_key
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.contexts import CONTEXT_LABEL_BYTES_MAX
 from holdfast.runtime.durations import Duration, to_seconds
+from holdfast.runtime.exits import is_work_failure
 from holdfast.runtime.functions import is_coroutine_or_generator
 from holdfast.runtime.logs import log
 from holdfast.runtime.warning_summary import WarningSummary
-from holdfast.transactions import keeping
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
-    from holdfast.blocking import BlockingGrant
+    from holdfast.api.blocking import BlockingGrant
 
     _Task = Task[..., Any]  # generic only in the celery-types stubs
     _Args = tuple[Any, ...]

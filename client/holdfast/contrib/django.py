@@ -34,18 +34,18 @@ from django.db import close_old_connections
 import holdfast
 from holdfast.contrib._django_client import PROJECT_CLIENT, connect_to_store, read_store_settings
 from holdfast.contrib._intercept import intercept_method
-from holdfast.exits import is_work_failure
-from holdfast.locking.flows import refuse_unstarted_work
+from holdfast.locks.acquiring.flows import refuse_unstarted_work
+from holdfast.locks.transactions.django import list_open
 from holdfast.runtime import exit_codes
 from holdfast.runtime.durations import Duration
+from holdfast.runtime.exits import is_work_failure
 from holdfast.runtime.forks import ProcessLocal
-from holdfast.transactions.django import list_open
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from holdfast.blocking import BlockingGrant
-    from holdfast.grant import Grant
+    from holdfast.api.blocking import BlockingGrant
+    from holdfast.locks.grant import Grant
 
 __all__ = ["LockedCommand", "get_client"]
 

@@ -38,8 +38,8 @@ from holdfast.errors import (
     NotAllowed,
     Sealed,
 )
-from holdfast.grant import hold_of
-from holdfast.locking.flows import refuse_unstarted_work
+from holdfast.locks.acquiring.flows import refuse_unstarted_work
+from holdfast.locks.grant import hold_of
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import NotACondition, detect_unawaited_calls
@@ -47,9 +47,9 @@ from holdfast.runtime.mistakes import NotACondition, detect_unawaited_calls
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
-    from holdfast.async_grant import AsyncGrant
-    from holdfast.client import AsyncClient
-    from holdfast.sessions.hold import ClientHold
+    from holdfast.api.asynchronous import AsyncClient
+    from holdfast.locks.async_grant import AsyncGrant
+    from holdfast.locks.sessions.hold import ClientHold
 
     Work = Callable[[AsyncGrant], Awaitable[object]]
 

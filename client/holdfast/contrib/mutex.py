@@ -10,10 +10,10 @@ import math
 import time
 from typing import Final, Unpack
 
-from holdfast.blocking import BlockingGrant, BlockingLock, Client
+from holdfast.api.blocking import BlockingGrant, BlockingLock, Client
 from holdfast.errors import Deadlock, NotAcquired
-from holdfast.lock import LockEntry
-from holdfast.options import HoldKeywords
+from holdfast.locks.lock import LockEntry
+from holdfast.locks.options import HoldKeywords
 from holdfast.runtime.blocks import GuardedBlock
 from holdfast.runtime.clock import BootClock
 from holdfast.wire import Code

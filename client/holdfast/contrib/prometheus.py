@@ -18,22 +18,22 @@ from prometheus_client import REGISTRY, Counter, Histogram
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from holdfast import tracing
 from holdfast.errors import HoldfastError, LossCode
 from holdfast.fencing import REFUSED_TOTAL
+from holdfast.locks import tracing
+from holdfast.locks.timings import BUCKETS_SECONDS, DESCRIPTIONS
 from holdfast.once.heartbeat import read_store_summary
 from holdfast.runtime.logs import log
 from holdfast.stores.capabilities import SQL_STORES
-from holdfast.timings import BUCKETS_SECONDS, DESCRIPTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from prometheus_client import CollectorRegistry
 
-    from holdfast.blocking.client import Client
+    from holdfast.api.blocking.client import Client
     from holdfast.fencing import Stale
-    from holdfast.grant import Grant
+    from holdfast.locks.grant import Grant
 
 
 MARGIN_BUCKETS: Final = (0.1, 0.25, 0.5, 1, 2, 3, 4, 5, 6, 7, 8, 10, 15, 20, 30, 60)

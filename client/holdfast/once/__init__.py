@@ -1,7 +1,7 @@
 """`once`: run a function at most once for each key, and give its result to every duplicate call.
 
 `function.py` validates the decorated function, `flow.py` has the logic of a call, and `serialization/` encodes arguments and
-results. `commits.py` stores a result only after the caller's database transactions, which `transactions/` watches, have committed.
+results. `commits.py` stores a result only after the caller's database transactions have committed (`locks/transactions/`).
 `answers.py` decides what a returned value says about the work, and `collisions.py` detects different calls with the same key.
 
 For `reconcile`, `scheduler.py` chooses the next key from the queues of `due_keys.py`, `restoring.py` rebuilds its original call,

@@ -15,7 +15,7 @@ from holdfast.runtime.logs import log
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.keys.key_templates import KeyTemplates
+    from holdfast.locks.keys.key_templates import KeyTemplates
 
 
 TEMPLATES_MAX: Final = 4096

@@ -24,9 +24,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch, Unsuitable
-from holdfast.keys.templated_keys import select_first_key
-from holdfast.locking import snapshots
-from holdfast.locking.flows import (
+from holdfast.locks.acquiring import snapshots
+from holdfast.locks.acquiring.flows import (
     AWAIT_REMEDY,
     Acquire,
     Call,
@@ -35,24 +34,25 @@ from holdfast.locking.flows import (
     Release,
     refuse_unstarted_work,
 )
+from holdfast.locks.keys.templated_keys import select_first_key
+from holdfast.locks.sessions.context_holds import is_in_context
+from holdfast.locks.sessions.hold import TransactionUse
+from holdfast.locks.transactions.handlers import find_sqlalchemy_owner
+from holdfast.locks.transactions.kept_locks import find_loss_error
 from holdfast.runtime.logs import log
 from holdfast.runtime.positions import next_position
-from holdfast.sessions.context_holds import is_in_context
-from holdfast.sessions.hold import TransactionUse
-from holdfast.transactions.handlers import find_sqlalchemy_owner
-from holdfast.transactions.kept_locks import find_loss_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator, Sequence
 
     from holdfast.errors import LockLost
-    from holdfast.locking.flows import Flow
-    from holdfast.options import AttemptOptions
-    from holdfast.sessions.hold import ClientHold
-    from holdfast.transactions.frameworks import TransactionOption
-    from holdfast.transactions.handlers import HandlerWatch, WrittenTransaction
-    from holdfast.transactions.sqlalchemy.selection import Selection
-    from holdfast.transactions.statements import CommitClient, Transaction
+    from holdfast.locks.acquiring.flows import Flow
+    from holdfast.locks.options import AttemptOptions
+    from holdfast.locks.sessions.hold import ClientHold
+    from holdfast.locks.transactions.frameworks import TransactionOption
+    from holdfast.locks.transactions.handlers import HandlerWatch, WrittenTransaction
+    from holdfast.locks.transactions.sqlalchemy.selection import Selection
+    from holdfast.locks.transactions.statements import CommitClient, Transaction
 
 
 LATE_STORE_WAIT_SECONDS: Final = 5.0

@@ -22,8 +22,8 @@ from holdfast.errors import (
     ResultNotReadable,
     ResultNotStorable,
 )
-from holdfast.keys.templated_keys import select_first_key
-from holdfast.locking.flows import Acquire, Call, Complete, Mark
+from holdfast.locks.acquiring.flows import Acquire, Call, Complete, Mark
+from holdfast.locks.keys.templated_keys import select_first_key
 from holdfast.once import answers, commits
 from holdfast.once.answers import NOT_DONE, NOT_STORED_RESULT, NotDone
 from holdfast.once.serialization.results import CONVERSION_ERRORS
@@ -32,14 +32,14 @@ from holdfast.runtime.logs import log
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.locking.flows import Flow
+    from holdfast.locks.acquiring.flows import Flow
+    from holdfast.locks.options import AttemptOptions
+    from holdfast.locks.sessions.hold import ClientHold
+    from holdfast.locks.transactions.handlers import HandlerWatch, WrittenTransaction
+    from holdfast.locks.transactions.sqlalchemy.selection import Selection
+    from holdfast.locks.transactions.statements import CommitClient
     from holdfast.once.serialization.errors import FinalErrorCodec
     from holdfast.once.serialization.results import ResultCodec
-    from holdfast.options import AttemptOptions
-    from holdfast.sessions.hold import ClientHold
-    from holdfast.transactions.handlers import HandlerWatch, WrittenTransaction
-    from holdfast.transactions.sqlalchemy.selection import Selection
-    from holdfast.transactions.statements import CommitClient
 
 type ResultSource = Literal["executed", "recovered", "already_done", "not_done"]
 """The source of a call's result: the body, `recover` or the store. `settle` may also find none."""

@@ -31,7 +31,7 @@ from holdfast.runtime.logs import log
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from holdfast.locking.cluster_calls import ClusterCalls
+    from holdfast.locks.acquiring.cluster_calls import ClusterCalls
     from holdfast.once.scheduler import Handler
 
 

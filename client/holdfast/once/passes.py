@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from holdfast import errors
-from holdfast.locking import flows
+from holdfast.locks.acquiring import flows
 from holdfast.once.due_keys import PAGE_KEYS
 from holdfast.once.heartbeat import HeartbeatWriter
 from holdfast.once.scheduler import HANGING_MAX
@@ -28,8 +28,8 @@ from holdfast.wire import LIST_LIMIT_MAX
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
 
-    from holdfast.locking.cluster_calls import ClusterCalls
-    from holdfast.locking.flows import Flow
+    from holdfast.locks.acquiring.cluster_calls import ClusterCalls
+    from holdfast.locks.acquiring.flows import Flow
     from holdfast.once.due_keys import Sweep
     from holdfast.once.scheduler import Handler, Scheduler, Turn
     from holdfast.runtime.clock import Clock

@@ -23,13 +23,13 @@ from holdfast.errors import (
     Unreachable,
     Unsuitable,
 )
-from holdfast.locking.flows import Mark
+from holdfast.locks.acquiring.flows import Mark
+from holdfast.locks.options import is_number
 from holdfast.once.answers import NOT_DONE
 from holdfast.once.commits import keep_keys_after_writes
 from holdfast.once.flow import PENDING_NOT_FOUND_MESSAGE
 from holdfast.once.function import OnceFunction, find_once_function
 from holdfast.once.restoring import UNTRUSTED_NOT_FOUND, ArgumentsUnavailable
-from holdfast.options import is_number
 from holdfast.results.reconciliation import ReconciledKey
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.wire import MS_PER_SECOND
@@ -37,12 +37,12 @@ from holdfast.wire import MS_PER_SECOND
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast.locking.flows import Flow
+    from holdfast.locks.acquiring.flows import Flow
+    from holdfast.locks.transactions.sqlalchemy.selection import Selection
     from holdfast.once.flow import OnceCall
     from holdfast.once.restoring import RestoredCall
     from holdfast.results.closed import Closure, Doubt
     from holdfast.results.reconciliation import KeyOutcome
-    from holdfast.transactions.sqlalchemy.selection import Selection
 
 BACKOFF_FRACTION: Final = 0.1
 BACKOFF_FACTOR_MAX: Final = 5

@@ -36,7 +36,7 @@ from holdfast.wire import MS_PER_SECOND
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from holdfast.keys.key_templates import KeyTemplates
+    from holdfast.locks.keys.key_templates import KeyTemplates
     from holdfast.once.due_keys import Sweep
     from holdfast.once.reconcile import BoundFunctions, ReconcileOptions
     from holdfast.protocol.views import ClosedKeyView

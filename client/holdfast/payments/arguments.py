@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 
-from holdfast.locking.flows import Call
+from holdfast.locks.acquiring.flows import Call
 from holdfast.once.serialization.record_classes import field_values_by_name
 from holdfast.once.serialization.standard_types import LITERALS
 

@@ -26,7 +26,7 @@ from holdfast.errors import (
     PayloadMismatch,
     Pending,
 )
-from holdfast.locking.flows import Call, Complete, Mark
+from holdfast.locks.acquiring.flows import Call, Complete, Mark
 from holdfast.once import commits
 from holdfast.once.answers import LAZY_WORK, NOT_DONE, find_unfinished_work
 from holdfast.once.flow import OnceCall, OnceDefinition
@@ -57,9 +57,9 @@ from holdfast.wire import MS_PER_SECOND, NOTE_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from holdfast.locking.flows import Flow
+    from holdfast.locks.acquiring.flows import Flow
+    from holdfast.locks.options import AttemptOptions
     from holdfast.once.flow import ResultSource
-    from holdfast.options import AttemptOptions
     from holdfast.payments.arguments import ArgumentSnapshot
     from holdfast.payments.progress import Decision
     from holdfast.results.reconciliation import KeyOutcome

@@ -10,11 +10,11 @@ import sys
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, Unpack, get_args
 
-from holdfast.locking.flows import Call
+from holdfast.locks.acquiring.flows import Call
+from holdfast.locks.options import is_number
 from holdfast.once.function import DAY, OnceFunction
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.once.stuck_log import StuckLog
-from holdfast.options import is_number
 from holdfast.payments.arguments import ArgumentSnapshot
 from holdfast.payments.flow import PaymentCall
 from holdfast.payments.outcomes import Outcome
@@ -26,8 +26,8 @@ from holdfast.wire import NEW_CLUSTER_HINT
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from holdfast.locks.options import CallbackWrapper
     from holdfast.once.flow import OnceCall
-    from holdfast.options import CallbackWrapper
     from holdfast.payments.progress import Decision
 
 

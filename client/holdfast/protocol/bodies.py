@@ -14,7 +14,7 @@ from typing import Annotated, Final, Literal, NoReturn
 import msgspec
 
 from holdfast import wire
-from holdfast.portable import (
+from holdfast.table.portable import (
     RECORDS_PER_IMPORT_MAX,
     RECORDS_PER_PAGE_MAX,
     MoveId,

@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.keys.key_validation import invalid_key_reason
+from holdfast.protocol.key_validation import invalid_key_reason
 from holdfast.protocol.problems import bad_request
 from holdfast.table.limits.definitions import KEY_CHARS_WITHIN_BYTE_LIMIT
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast import wire
-from holdfast.portable import HIGH_FLOOR_ADVICE, RECORDS_PER_PAGE_MAX
 from holdfast.protocol import fields
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.views import PeriodsView, PeriodView
 from holdfast.table.once.verification import Periods, drop_needless_periods
 from holdfast.table.operations import ChangeMove, ImportRecords, SetVerification
+from holdfast.table.portable import HIGH_FLOOR_ADVICE, RECORDS_PER_PAGE_MAX
 from holdfast.table.rules.validation import check_import, check_move_change
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from holdfast.errors import AlreadyDone, Deadlock, InDoubt, KeyClosed, NotAcquired
-from holdfast.keys.key_validation import describe_keys
 from holdfast.protocol.decoding import ReceivedProblem, decode_response
+from holdfast.protocol.key_validation import describe_keys
 from holdfast.results.closed import Closure
 from holdfast.results.locks import Holder
 from holdfast.results.parsing import parse_closed_key, parse_deadlock_cycle, parse_holders

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
-from holdfast.portable import ImportOutcome, PortableRecord
 from holdfast.protocol import views
 from holdfast.protocol.decoding import decode_response
+from holdfast.table.portable import ImportOutcome, PortableRecord
 from holdfast.wire import MS_PER_SECOND, VerificationCause
 
 
@@ -56,7 +56,8 @@ class ImportResult:
 
     Attributes:
         outcomes: For each record: `added`, `updated` (it was imported as in doubt before), `unchanged`, `already_done` (the
-            key has a result, and the record has none), or one of `holdfast.portable.IMPORT_CONFLICTS`.
+            key has a result, and the record has none), or one of the conflicts `held`, `other_arguments`, `other_result`,
+            `other_attempt` and `other_idempotency_key`.
         floor: A number below all future fencing tokens of the store.
     """
 

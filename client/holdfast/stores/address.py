@@ -56,9 +56,9 @@ from holdfast.stores.store_address import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast.connection.transport import Transport
     from holdfast.runtime.clock import Clock
     from holdfast.stores.capabilities import Capabilities
+    from holdfast.stores.connection.transport import Transport
 
 CLUSTER_SCHEMES: Final = ("http", "https")
 ASYNCIO_DRIVERS: Final = ("aiosqlite", "asyncpg", "psycopg_async", "aiomysql", "asyncmy")

@@ -10,14 +10,14 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final
 
-from holdfast.connection.requester import ACKNOWLEDGED
-from holdfast.connection.transport import NotSent, UnansweredTry
 from holdfast.errors import Unsuitable
 from holdfast.protocol import stream_entries as entries
 from holdfast.protocol.problems import Problem
 from holdfast.results.granted import GrantResponse, build_grant_response
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
+from holdfast.stores.connection.requester import ACKNOWLEDGED
+from holdfast.stores.connection.transport import NotSent, UnansweredTry
 from holdfast.stores.reclaiming import reports_absence
 from holdfast.stores.transport import decode_entry, problem_response
 from holdfast.table.operations import Acquire, Operation
@@ -26,8 +26,8 @@ from holdfast.table.outcomes import Granted
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.connection.requester import FirstTry
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.connection.requester import FirstTry
     from holdfast.stores.granted_holds import GrantedHolds
 
 

@@ -22,10 +22,10 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.runtime.background import start_task
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
+from holdfast.stores.connection.requester import SESSION_GONE_CODES
 from holdfast.table.operations import Acquire, Cancel, Complete, MarkAttempt, Release, RenewSession
 from holdfast.wire import Code
 

@@ -15,8 +15,6 @@ import msgspec
 from msgspec.structs import astuple
 
 from holdfast import wire
-from holdfast.connection.requester import ACKNOWLEDGED
-from holdfast.connection.transport import FailedTry, NoResponse, NotSent, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations
 from holdfast.protocol import stream_entries as entries
@@ -29,6 +27,8 @@ from holdfast.protocol.views import LockPage, LockState, RenewedView
 from holdfast.results.granted import GrantBody, GrantResponse, build_grant_response
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.connection.requester import ACKNOWLEDGED
+from holdfast.stores.connection.transport import FailedTry, NoResponse, NotSent, Response
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.pauses import Paused, RunningPause
 from holdfast.stores.reclaiming import Reclaim, Reclaimer, StoreRenewal

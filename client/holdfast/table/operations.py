@@ -12,8 +12,8 @@ from typing import Annotated, Final, Literal, NamedTuple, final
 
 from msgspec import Meta, Struct
 
-from holdfast.portable import MoveState, PortableRecord
 from holdfast.table.containers.values import ImmutableRecord
+from holdfast.table.portable import MoveState, PortableRecord
 from holdfast.wire import AttemptMark, PendingState
 from holdfast.wire import ReleaseOutcome as ReleaseOutcome
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from holdfast.portable import ImportOutcome, MoveState
 from holdfast.table.containers.values import ImmutableRecord
+from holdfast.table.portable import ImportOutcome, MoveState
 from holdfast.wire import NO_ATTEMPT_DETAILS, UNSTATED_FORMAT_LEVEL, AttemptDetails, DoubtView
 
 Ended = Literal["released", "completed", "expired", "forced"]

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from holdfast import wire
-from holdfast.portable import MoveState
 from holdfast.table.containers import sharded_dict
 from holdfast.table.deadlines import Expiring, ExpirySchedule
 from holdfast.table.entities import (
@@ -34,6 +33,7 @@ from holdfast.table.limits.definitions import NODE_CHARS_MAX, ORIGINS_MAX, Limit
 from holdfast.table.once.open_keys import OpenKeyIndex
 from holdfast.table.operations import Origin
 from holdfast.table.outcomes import Ended, Refused, StoredCheckpoint, StoredClosedBy, TableOutcome
+from holdfast.table.portable import MoveState
 from holdfast.table.queries.key_index import KeyIndex
 from holdfast.table.readers import ReaderIndex
 from holdfast.table.redis.redis_keys import RedisKeyspace

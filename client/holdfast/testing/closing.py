@@ -13,15 +13,15 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from holdfast.blocking import Client
-from holdfast.client import AsyncClient
+from holdfast.api.asynchronous import AsyncClient
+from holdfast.api.blocking import Client
 from holdfast.runtime.mistakes import detect_unawaited_calls
 from holdfast.runtime.threads import ClientThread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from holdfast.settings import Ports, Settings
+    from holdfast.locks.settings import Ports, Settings
     from holdfast.testing.link import LinkState
 
 TICK_SECONDS: Final = 0.25

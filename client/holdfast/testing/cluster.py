@@ -11,14 +11,14 @@ import itertools
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Self
 
-from holdfast.blocking import Client
-from holdfast.blocking.callbacks import wrap_threaded_callback
-from holdfast.client import AsyncClient
-from holdfast.connection.gate import hand_overs
-from holdfast.options import build_hooks
+from holdfast.api.asynchronous import AsyncClient
+from holdfast.api.blocking import Client
+from holdfast.api.blocking.callbacks import wrap_threaded_callback
+from holdfast.locks.options import build_hooks
+from holdfast.locks.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, settings_of
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.process_claims import ProcessClaim
-from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, settings_of
+from holdfast.stores.connection.gate import hand_overs
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.testing.clock import START_SECONDS, ClientClock, VirtualClock, VirtualTime
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
     from contextlib import AbstractContextManager
 
-    from holdfast.grant import Grant
+    from holdfast.locks.grant import Grant
     from holdfast.testing.link import CallName, LossDirection
 
 

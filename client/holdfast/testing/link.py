@@ -10,14 +10,14 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
-from holdfast.connection.transport import EventTransport, NoResponse
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, RenewBody
+from holdfast.stores.connection.transport import EventTransport, NoResponse
 
 if TYPE_CHECKING:
-    from holdfast.connection.transport import ByteStream, EventFeed, Response
     from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
+    from holdfast.stores.connection.transport import ByteStream, EventFeed, Response
     from holdfast.testing.clock import ClientClock
 
 CallName = Literal[

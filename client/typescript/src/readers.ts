@@ -1,5 +1,5 @@
 // Readers, and the calls that a reader's own caller makes for its keys. The rules are those of the Python client
-// (client/holdfast/locking/acquiring.py and sessions/self_waits.py), so change both together.
+// (client/holdfast/locks/acquiring/acquiring.py and sessions/self_waits.py), so change both together.
 //
 // The rule: a call never queues behind a reader that only its own caller can end. A *nested reader* would:
 //

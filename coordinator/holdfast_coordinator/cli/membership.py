@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
-from holdfast.connection.transport import NotSent
-from holdfast.health.denials import TLS_FAILED
+from holdfast.monitoring.health.denials import TLS_FAILED
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClusterView
+from holdfast.stores.connection.transport import NotSent
 from holdfast.wire import Code
 from holdfast_coordinator.cli import catch_up
 from holdfast_coordinator.cli.joining import find_wrong_address

@@ -27,7 +27,7 @@ from holdfast.cli.cluster.admin_api import (
     send_to_cluster,
 )
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
-from holdfast.health import denials
+from holdfast.monitoring.health import denials
 from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClusterView

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from holdfast import wire
+from holdfast.runtime.text import placeholders, small_files
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.incarnations import INCARNATION_MAX
 from holdfast.table.limits.definitions import FORMER_DEFAULTS, with_former_defaults
-from holdfast.text import placeholders, small_files
 from holdfast_coordinator import access
 from holdfast_coordinator.access import AccessConfigError, AccessSettings, IdentityRegistry
 from holdfast_coordinator.config import bounds, concerns, empty_settings, exposure, setting_paths

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.text import pem_files
+from holdfast.runtime.text.file_reloader import FileReloader
+from holdfast.runtime.text.pem_files import PemError
+from holdfast.runtime.text.pem_files import describe_ssl_error as describe_ssl_error
 from holdfast.runtime.wall_clock import utc_now
-from holdfast.text import pem_files
-from holdfast.text.file_reloader import FileReloader
-from holdfast.text.pem_files import PemError
-from holdfast.text.pem_files import describe_ssl_error as describe_ssl_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -10,8 +10,8 @@ import re
 import unicodedata
 from typing import TYPE_CHECKING, Final
 
-from holdfast.text import spelling
-from holdfast.text.placeholders import has_variable, is_placeholder
+from holdfast.runtime.text import spelling
+from holdfast.runtime.text.placeholders import has_variable, is_placeholder
 from holdfast_coordinator.access import hash_token
 from holdfast_coordinator.config.types import Concern, Secret
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.text import spelling
+from holdfast.runtime.text import spelling
 from holdfast_coordinator.access import EMPTY_PREFIXES_REMEDY
 from holdfast_coordinator.config.types import ConfigError
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import msgspec
 import yaml
 
-from holdfast.text import small_files, spelling
+from holdfast.runtime.text import small_files, spelling
 from holdfast_coordinator.config import setting_paths, values, yaml_errors
 from holdfast_coordinator.config.types import ConfigError, did_you_mean
 

@@ -14,7 +14,7 @@ from ipaddress import IPv4Address, IPv6Address
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
-from holdfast.text import small_files
+from holdfast.runtime.text import small_files
 from holdfast_coordinator.config.nodes import is_valid_host, parse_address
 from holdfast_coordinator.config.types import Address, ConfigError, ListenSetting, parse_ip_or_none
 

@@ -10,8 +10,8 @@ import stat
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
-from holdfast.text import small_files
-from holdfast.text.placeholders import is_placeholder
+from holdfast.runtime.text import small_files
+from holdfast.runtime.text.placeholders import is_placeholder
 from holdfast_coordinator.config.types import ConfigError, Secret
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ import msgspec
 
 from holdfast import wire
 from holdfast.protocol.hosts import is_loopback_host
+from holdfast.runtime.text.escaping import shorten
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits
-from holdfast.text.escaping import shorten
 from holdfast_coordinator.access import IdentityRegistry
 from holdfast_coordinator.config import certificates, values
 from holdfast_coordinator.config.certificates import CertificateError, CertificateFiles

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, 
 
 import msgspec
 
-from holdfast.text import spelling
+from holdfast.runtime.text import spelling
 
 _WHOLE_NUMBER: Final = "; write a whole number"
 _SHOWN_CHARS_MAX: Final = 80

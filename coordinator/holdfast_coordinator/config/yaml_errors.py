@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from holdfast.text.placeholders import TEMPLATE
+from holdfast.runtime.text.placeholders import TEMPLATE
 
 if TYPE_CHECKING:
     from yaml import Mark, MarkedYAMLError

@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from holdfast.runtime.system_journal import add_priority, is_journal
-from holdfast.text.escaping import escape_unprintable
+from holdfast.runtime.text.escaping import escape_unprintable
 from holdfast_coordinator.process.background_output import (
     BackgroundWriter,
     find_background_writer,

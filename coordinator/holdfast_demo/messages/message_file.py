@@ -15,7 +15,7 @@ from array import array
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from holdfast.text import spelling
+from holdfast.runtime.text import spelling
 from holdfast_demo.messages import record_reader
 from holdfast_demo.messages.message_store import Message as Message
 from holdfast_demo.messages.message_store import (

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import msgspec
 
-from holdfast.text import spelling
-from holdfast.text.csv_header import HEADER_ROW_MAX, CsvHeader, find_header, locate_columns
-from holdfast.text.small_files import UnreadableFile, require_utf8
+from holdfast.runtime.text import spelling
+from holdfast.runtime.text.csv_header import HEADER_ROW_MAX, CsvHeader, find_header, locate_columns
+from holdfast.runtime.text.small_files import UnreadableFile, require_utf8
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -15,11 +15,11 @@ import time
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, cast
 
-from holdfast.connection.http import HttpTransport
-from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.runtime.clock import BootClock
 from holdfast.stores import base as stores
 from holdfast.stores.address import create_store_transport, parse_store_address
+from holdfast.stores.connection.http import HttpTransport
+from holdfast.stores.connection.stream.stream_transport import StreamTransport
 from holdfast_jepsen.history import Belief, History, Lease, ObservedHolder, Operation
 from holdfast_jepsen.live.clock import SkewedClock
 from holdfast_jepsen.live.cluster import session_ref
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from pathlib import Path
 
-    from holdfast.client import AsyncClient
-    from holdfast.connection.transport import Transport
+    from holdfast.api.asynchronous import AsyncClient
+    from holdfast.stores.connection.transport import Transport
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.workload.ledger import LedgerServices
     from holdfast_jepsen.workload.parameters import WorkloadParameters

@@ -10,7 +10,7 @@ from dataclasses import replace
 from signal import SIGCONT, SIGKILL, SIGTERM
 from typing import TYPE_CHECKING
 
-from holdfast.exits import SIGTERM_EXIT_STATUS
+from holdfast.runtime.exits import SIGTERM_EXIT_STATUS
 from holdfast_jepsen.live import older_clients
 from holdfast_jepsen.live.clock import draw_rate
 from holdfast_jepsen.live.cluster import die_with_parent_prefix

@@ -51,7 +51,7 @@ def overlook_holder() -> None:
 
 def strand_revived_holds() -> None:
     """Never look for the holds and waits that a store has brought back, on Redis too. The fault `rewind` exposes this."""
-    mock.patch("holdfast.sessions.revivals.RevivalSearch.look_if_needed").start()
+    mock.patch("holdfast.locks.sessions.revivals.RevivalSearch.look_if_needed").start()
 
 
 def _rebuild(module: ModuleType, changes: dict[str, str]) -> dict[str, Any]:

@@ -22,15 +22,15 @@ AREAS: Final = {
     "table": (f"{TABLE}/**/*.py",),
     "raft": (f"{RAFT}/**/*.py",),
     "node": (f"{NODE}/**/*.py",),
-    "sessions": (f"{CLIENT}/sessions/**/*.py",),
+    "sessions": (f"{CLIENT}/locks/sessions/**/*.py",),
     "admission": (
         *(
-            f"{CLIENT}/connection/{name}.py"
+            f"{CLIENT}/stores/connection/{name}.py"
             for name in ("admission", "gate", "line", "turns", "silence")
         ),
-        f"{CLIENT}/connection/crowded_keys.py",
+        f"{CLIENT}/stores/connection/crowded_keys.py",
         *(
-            f"{CLIENT}/locking/{name}.py"
+            f"{CLIENT}/locks/acquiring/{name}.py"
             for name in ("acquiring", "acquire_loop", "acquire_request", "acquire_steps", "waiter")
         ),
     ),
@@ -40,8 +40,8 @@ AREAS: Final = {
             for name in ("flow", "commits", "reconcile", "scheduler", "passes", "due_keys")
         ),
         f"{CLIENT}/once/provider_errors.py",
-        f"{CLIENT}/transactions/keeping.py",
-        f"{CLIENT}/transactions/locks.py",
+        f"{CLIENT}/locks/transactions/keeping.py",
+        f"{CLIENT}/locks/transactions/locks.py",
     ),
     "payment": (f"{CLIENT}/payments/flow.py", f"{CLIENT}/payments/progress.py"),
 }

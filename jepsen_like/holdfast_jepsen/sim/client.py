@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from holdfast.client import AsyncClient
-from holdfast.connection.error_responses import response_from_http
-from holdfast.connection.http import HttpTransport
-from holdfast.connection.stream import stream_frames
-from holdfast.connection.transport import NoResponse, NotSent, Response
-from holdfast.locking.core import create_transport
+from holdfast.api.asynchronous import AsyncClient
+from holdfast.locks.acquiring.core import create_transport
+from holdfast.locks.settings import Ports, Settings
 from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
-from holdfast.settings import Ports, Settings
+from holdfast.stores.connection.error_responses import response_from_http
+from holdfast.stores.connection.http import HttpTransport
+from holdfast.stores.connection.stream import stream_frames
+from holdfast.stores.connection.transport import NoResponse, NotSent, Response
 from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
 from holdfast_jepsen.sim.net.addresses import PROXY, host_of, url_of
 from holdfast_jepsen.sim.net.gateway import CONNECTION_REFUSED
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
     from contextlib import AbstractAsyncContextManager
 
-    from holdfast.connection.transport import Transport
     from holdfast.protocol.requests import Request
+    from holdfast.stores.connection.transport import Transport
     from holdfast_jepsen.history import History
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.net.gateway import Gateway

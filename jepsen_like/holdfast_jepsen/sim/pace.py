@@ -16,7 +16,7 @@ import contextlib
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from holdfast.sessions import lease
+from holdfast.locks.sessions import lease
 from holdfast.table import machine
 from holdfast_coordinator.node import batcher, forwarding, node, orphans, submissions
 from holdfast_coordinator.raft import admin, scheduler

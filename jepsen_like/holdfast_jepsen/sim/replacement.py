@@ -16,19 +16,19 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import holdfast
-from holdfast.connection.transport import NoResponse
+from holdfast.locks.sessions.known_cluster import KnownCluster
+from holdfast.locks.settings import Ports, Settings
 from holdfast.protocol.bodies import OpenSessionBody
 from holdfast.runtime.clock import BootClock
-from holdfast.sessions.known_cluster import KnownCluster
-from holdfast.settings import Ports, Settings
+from holdfast.stores.connection.transport import NoResponse
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
+    from holdfast.stores.connection.transport import Response
 
 RUNS_PER_SEED: Final = 10
 ORDERS: Final = 4

@@ -14,9 +14,9 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
-from holdfast.connection import admission, retry
-from holdfast.locking import acquire_request
+from holdfast.locks.acquiring import acquire_request
 from holdfast.protocol.history import history_search
+from holdfast.stores.connection import admission, retry
 from holdfast.table import (
     cleanup,
     deadlines,

@@ -17,10 +17,10 @@ from websockets.frames import Frame, Opcode
 from websockets.http11 import Request as HandshakeRequest
 from websockets.server import ServerProtocol
 
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.protocol import bodies, stream_entries
 from holdfast.protocol.calls import problem_for_outcome
 from holdfast.protocol.problems import Problem
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.stores.transport import problem_response
 from holdfast.table.operations import Acquire
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     import random
     from collections import Counter
 
-    from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
     from holdfast.protocol.stream_entries import Entry
+    from holdfast.stores.connection.transport import Response
     from holdfast.table.operations import Operation
     from holdfast_jepsen.threads.node import ObservedNode
     from holdfast_jepsen.threads.scheduler import Scheduler

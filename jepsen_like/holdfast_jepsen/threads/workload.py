@@ -32,12 +32,12 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
 import holdfast
-from holdfast.blocking import direct_stream, loop_thread, thread_streams
-from holdfast.options import build_hooks
-from holdfast.sessions import holds
-from holdfast.settings import Ports, Settings
+from holdfast.api.blocking import direct_stream, loop_thread, thread_streams
+from holdfast.locks.options import build_hooks
+from holdfast.locks.sessions import holds
+from holdfast.locks.settings import Ports, Settings
+from holdfast.locks.transactions.keeping import watch_session
 from holdfast.table.operations import ForceRelease, Release
-from holdfast.transactions.keeping import watch_session
 from holdfast_jepsen.threads.network import ENDPOINTS, LoopTransport, Network
 from holdfast_jepsen.threads.node import ObservedNode
 from holdfast_jepsen.threads.scheduler import (
@@ -96,9 +96,11 @@ UNTRACED_MODULES: Final = ("direct_stream", "options", "wire")
 _PACKAGE: Final = Path(holdfast.__file__).parent
 _TRACED_FOLDERS: Final = (
     _PACKAGE,
-    _PACKAGE / "blocking",
-    _PACKAGE / "locking",
-    _PACKAGE / "sessions",
+    _PACKAGE / "api",
+    _PACKAGE / "api/blocking",
+    _PACKAGE / "locks",
+    _PACKAGE / "locks/acquiring",
+    _PACKAGE / "locks/sessions",
 )
 
 
@@ -140,7 +142,7 @@ def _start_watching_sqlalchemy() -> None:
     """
     from sqlalchemy.orm import Session  # slow to import
 
-    importlib.import_module("holdfast.blocking.transaction_lock")
+    importlib.import_module("holdfast.api.blocking.transaction_lock")
     watch_session(Session(), is_async=False)
 
 

@@ -11,7 +11,7 @@ import contextlib
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
     from holdfast_jepsen.workload.client import Client
 
 CARELESS: Final = "careless"

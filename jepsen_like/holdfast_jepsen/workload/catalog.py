@@ -21,8 +21,8 @@ from holdfast_jepsen.workload.redis_port import run_round as redis_round
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from holdfast.client import AsyncClient
-    from holdfast.sessions.session import Session
+    from holdfast.api.asynchronous import AsyncClient
+    from holdfast.locks.sessions.session import Session
     from holdfast.table.operations import OnUnclean
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.workload.client import Client, Hold

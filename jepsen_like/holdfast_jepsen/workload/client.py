@@ -15,12 +15,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, cast
 
-from holdfast.client import AsyncClient
-from holdfast.connection.failures import BUSY_CODES
-from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.api.asynchronous import AsyncClient
 from holdfast.errors import HoldfastError, LockLost, UnknownOutcome, Unreachable
-from holdfast.sessions.lease import safe_lease_deadline
-from holdfast.settings import Ports, Settings
+from holdfast.locks.sessions.lease import safe_lease_deadline
+from holdfast.locks.settings import Ports, Settings
+from holdfast.stores.connection.failures import BUSY_CODES
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.table.operations import DEFAULT_TERMS, Terms
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.wire import MS_PER_SECOND
@@ -34,10 +34,10 @@ from holdfast_jepsen.workload.recorded_transport import RecordedTransport
 from holdfast_jepsen.workload.recorder import Recorder
 
 if TYPE_CHECKING:
-    from holdfast.async_grant import AsyncGrant
-    from holdfast.connection.transport import Transport
-    from holdfast.grant import Grant
+    from holdfast.locks.async_grant import AsyncGrant
+    from holdfast.locks.grant import Grant
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.connection.transport import Transport
     from holdfast_jepsen.history import Operation
     from holdfast_jepsen.workload.ledger import LedgerServices
     from holdfast_jepsen.workload.parameters import WorkloadParameters

@@ -15,9 +15,9 @@ from holdfast.errors import LossCode, NotAcquired
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
     from holdfast.errors import LockLost
-    from holdfast.grant import Grant
+    from holdfast.locks.grant import Grant
     from holdfast.runtime.clock import Clock
 
 TIME_LIMIT_FRACTION_MIN: Final = 0.98

@@ -9,7 +9,7 @@ from holdfast.table.operations import DEFAULT_TERMS, Terms
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
     from holdfast_jepsen.workload.client import Client, Hold
 
 LOCK_TYPES: Final = "lock-types"

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
     from holdfast_jepsen.workload.client import Client, Hold
     from holdfast_jepsen.workload.ledger import LedgerServices
 

@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import asdict
 
-from holdfast.connection.transport import FailedTry, NotSent
 from holdfast.protocol.stream_entries import ENTRY_TYPES, Entry
+from holdfast.stores.connection.transport import FailedTry, NotSent
 
 if TYPE_CHECKING:
     import asyncio
 
-    from holdfast.connection.stream.pending_call import PendingCall
-    from holdfast.connection.stream.stream_connection import StreamConnection
-    from holdfast.connection.transport import Response, Transport
     from holdfast.protocol.requests import Request
+    from holdfast.stores.connection.stream.pending_call import PendingCall
+    from holdfast.stores.connection.stream.stream_connection import StreamConnection
+    from holdfast.stores.connection.transport import Response, Transport
     from holdfast_jepsen.workload.recorder import Recorder
 
 OPTIONAL_METHODS: Final = (

@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 from holdfast import wire
-from holdfast.connection.error_responses import http_status_of_error
-from holdfast.connection.failures import BUSY_CODES
-from holdfast.connection.requester import SESSION_GONE_CODES
-from holdfast.connection.transport import NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
+from holdfast.stores.connection.error_responses import http_status_of_error
+from holdfast.stores.connection.failures import BUSY_CODES
+from holdfast.stores.connection.requester import SESSION_GONE_CODES
+from holdfast.stores.connection.transport import NotSent, Response
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.wire import Code
 from holdfast_jepsen.history import Lease, ObservedHolder, Operation
@@ -31,7 +31,7 @@ from holdfast_jepsen.units import MILLISECOND
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
     from holdfast_jepsen.history import History
 
 OPEN, RENEW, CLOSE = bodies.OpenSessionBody, RenewBody, CloseSessionBody

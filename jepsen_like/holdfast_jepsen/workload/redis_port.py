@@ -13,15 +13,15 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.connection.transport import NoResponse, NotSent
-from holdfast.sessions.lease import safe_lease_deadline
+from holdfast.locks.sessions.lease import safe_lease_deadline
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.history import Lease, ObservedHolder, Operation
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import redis_transactions
 
 if TYPE_CHECKING:
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
     from holdfast_jepsen.history.history import Kind, Result
     from holdfast_jepsen.workload.client import Client
 

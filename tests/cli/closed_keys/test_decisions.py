@@ -11,7 +11,7 @@ import pytest
 from holdfast import wire
 from holdfast.cli.closed_keys import closed_csv
 from holdfast.cli.closed_keys.decisions import ReadOptions, read_decisions
-from holdfast.text.small_files import UnreadableFile
+from holdfast.runtime.text.small_files import UnreadableFile
 
 ROWS = [
     ["key", "token", "state", "decision", "result", "note"],

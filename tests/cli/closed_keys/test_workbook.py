@@ -14,7 +14,7 @@ import pytest
 import holdfast
 from holdfast.cli.closed_keys import workbook
 from holdfast.cli.closed_keys.decisions import ReadOptions, read_decisions
-from holdfast.text.small_files import UnreadableFile
+from holdfast.runtime.text.small_files import UnreadableFile
 from kit.command import run
 
 pytestmark = pytest.mark.slow

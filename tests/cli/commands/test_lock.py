@@ -17,9 +17,9 @@ from click.testing import CliRunner
 import holdfast
 from holdfast.cli.app import command
 from holdfast.cli.run import child, lock_runner
+from holdfast.locks.sessions.lease import Lease
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.clock import BootClock
-from holdfast.sessions.lease import Lease
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -13,7 +13,7 @@ import pytest
 
 import holdfast
 from holdfast.cli.run.once_runner import RECORDING_RETRIES
-from holdfast.sessions.session import Session
+from holdfast.locks.sessions.session import Session
 from kit.command import run
 from kit.waiting import until
 

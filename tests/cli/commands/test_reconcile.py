@@ -19,7 +19,7 @@ import holdfast
 from holdfast.cli import output
 from holdfast.cli.app import command
 from holdfast.cli.records import pass_report
-from holdfast.locking.cluster_calls import ClusterCalls
+from holdfast.locks.acquiring.cluster_calls import ClusterCalls
 from holdfast.once import scheduler
 
 pytestmark = pytest.mark.slow

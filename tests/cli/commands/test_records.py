@@ -19,7 +19,7 @@ from holdfast.cli import connection, output
 from holdfast.cli.app import command
 from holdfast.cli.commands import history
 from holdfast.cli.records import record_file, record_transfer
-from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from kit.cluster import run_in_background
 from kit.command import run, run_for_json
 

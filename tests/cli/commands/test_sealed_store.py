@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 import holdfast
 from holdfast.cli import exit_codes
-from holdfast.portable import describe_seal
+from holdfast.table.portable import describe_seal
 from kit.command import holdfast_command, run, run_for_json
 
 LEFT = holdfast.MoveState("m1", "left", "postgresql://db/locks", "olga")

@@ -15,8 +15,8 @@ from cli.move.moved_work import OPERATOR, check_arrival, fill, grants
 from holdfast import wire
 from holdfast.cli import output
 from holdfast.cli.move import opening
-from holdfast.portable import PortableRecord
 from holdfast.stores.sql.calls import moves
+from holdfast.table.portable import PortableRecord
 from kit.command import run, run_for_json
 from kit.waiting import block_until
 

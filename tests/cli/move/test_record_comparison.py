@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from holdfast.cli.move.comparison import Pair, is_faithful, pair_records
-from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.table.portable import PortableDoubt, PortableRecord
 
 DONE = PortableRecord("k", "digest", "result", 5_000, generation=7)
 DOUBT = PortableDoubt("expired", 10, arguments="[1]", note="note", check_after_ms=5)

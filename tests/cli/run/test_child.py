@@ -14,7 +14,7 @@ import pytest
 from holdfast.cli import exit_codes
 from holdfast.cli.run import child, process_group
 from holdfast.cli.run.child import SignalRelay, run_child
-from holdfast.sessions.lease import Lease
+from holdfast.locks.sessions.lease import Lease
 from kit.waiting import has_ended, until
 
 if TYPE_CHECKING:
@@ -164,7 +164,7 @@ async def test_signal_relay_restores_handlers_on_exit() -> None:
 WRAPPER = """
 import asyncio, math, os, sys
 from holdfast.cli.run.child import SignalRelay, run_child
-from holdfast.sessions.lease import Lease
+from holdfast.locks.sessions.lease import Lease
 
 async def main():
     with SignalRelay(lambda number: None) as relay:

@@ -13,8 +13,8 @@ import pytest
 
 import holdfast
 from holdfast.cli.run.child import SignalRelay, run_child
+from holdfast.locks.sessions.lease import Lease
 from holdfast.runtime.boot_clock import boot_seconds
-from holdfast.sessions.lease import Lease
 from kit.command import run
 from kit.waiting import until
 

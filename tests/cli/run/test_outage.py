@@ -8,8 +8,8 @@ import pytest
 
 import holdfast
 from holdfast.cli.run.lock_runner import TTL_SECONDS_DEFAULT, keep_lease_fresh
-from holdfast.connection.transport import NotSent
-from holdfast.grant import hold_of
+from holdfast.locks.grant import hold_of
+from holdfast.stores.connection.transport import NotSent
 from holdfast.testing import link
 
 

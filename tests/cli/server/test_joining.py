@@ -11,8 +11,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from holdfast.cli.cluster import address_probe
-from holdfast.connection.credentials import Credentials
 from holdfast.protocol.views import ClusterView, MemberView
+from holdfast.stores.connection.credentials import Credentials
 from holdfast_coordinator.cli import catch_up, joining
 from holdfast_coordinator.local_cluster import find_free_ports
 

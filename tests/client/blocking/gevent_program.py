@@ -32,7 +32,7 @@ import holdfast
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.blocking.client import Client
+    from holdfast.api.blocking.client import Client
 
 PATIENCE_SECONDS = 30.0
 CYCLES = 20
@@ -209,7 +209,7 @@ def close_releases_the_lock_of_a_finished_greenlet(hf: Client) -> None:
 def failed_start_raises(_: Client) -> None:
     with holdfast.connect_sync(ADDRESS) as hf:
         with mock.patch(
-            "holdfast.blocking.loop_thread.AsyncClient", side_effect=OSError("no memory")
+            "holdfast.api.blocking.loop_thread.AsyncClient", side_effect=OSError("no memory")
         ):
             assert isinstance(error_of(lambda: hf.acquire_lock(key("start"))), OSError)
         cycle(hf, "start")

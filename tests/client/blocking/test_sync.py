@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast import blocking
-from holdfast.blocking import driver, loop_thread
-from holdfast.locking.acquire_loop import Takeover
-from holdfast.options import DEFAULTS
-from holdfast.settings import Ports
+from holdfast.api import blocking
+from holdfast.api.blocking import driver, loop_thread
+from holdfast.locks.acquiring.acquire_loop import Takeover
+from holdfast.locks.options import DEFAULTS
+from holdfast.locks.settings import Ports
 from kit.waiting import block_until
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.connection import resolver
-from holdfast.connection.transport import NotSent
+from holdfast.stores.connection import resolver
+from holdfast.stores.connection.transport import NotSent
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -25,11 +25,11 @@ from click.testing import CliRunner
 import holdfast
 from holdfast.cli.app import command
 from holdfast.cli.cluster import admin_api
-from holdfast.connection import credentials
-from holdfast.connection.http import HttpTransport
-from holdfast.connection.transport import NotSent
 from holdfast.protocol.requests import StatusBody
 from holdfast.runtime.clock import BootClock
+from holdfast.stores.connection import credentials
+from holdfast.stores.connection.http import HttpTransport
+from holdfast.stores.connection.transport import NotSent
 
 pytestmark = pytest.mark.slow
 

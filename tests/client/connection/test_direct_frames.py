@@ -13,11 +13,11 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 from websockets.server import ServerProtocol
 
-from holdfast.blocking import direct_stream
-from holdfast.connection.stream.stream_frames import release_entry
+from holdfast.api.blocking import direct_stream
+from holdfast.locks.settings import Settings
 from holdfast.protocol import stream_wire
 from holdfast.protocol.stream_entries import SessionEndedEntry
-from holdfast.settings import Settings
+from holdfast.stores.connection.stream.stream_frames import release_entry
 
 PUSH = Frame(Opcode.BINARY, msgspec.msgpack.encode([[stream_wire.LEADER, 0, "n1", "x"]]))
 PING = Frame(Opcode.PING, b"\x01")

@@ -6,13 +6,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.connection.admission import FINISHING, Admission
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.requester import Requester
-from holdfast.connection.transport import FailedTry, NoResponse
 from holdfast.errors import UnknownOutcome
 from holdfast.protocol.bodies import ReleaseBody
 from holdfast.protocol.stream_entries import ShortReleaseEntry
+from holdfast.stores.connection.admission import FINISHING, Admission
+from holdfast.stores.connection.endpoints import Endpoints
+from holdfast.stores.connection.requester import Requester
+from holdfast.stores.connection.transport import FailedTry, NoResponse
 from holdfast.testing.clock import VirtualClock, VirtualTime
 
 SESSION = "a-session-of-the-test"

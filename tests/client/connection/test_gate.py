@@ -2,7 +2,7 @@
 
 import asyncio
 
-from holdfast.connection.gate import Gate
+from holdfast.stores.connection.gate import Gate
 
 
 async def start(coroutine):

@@ -12,13 +12,13 @@ import aiohttp
 import msgpack
 import pytest
 
-from holdfast.connection.activity import BUSY_CALLS
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
-from holdfast.connection.stream.stream_transport import StreamTransport
-from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import RenewBody
+from holdfast.stores.connection.activity import BUSY_CALLS
+from holdfast.stores.connection.endpoints import Endpoints
+from holdfast.stores.connection.hedging import HEDGE_DELAY_SECONDS
+from holdfast.stores.connection.stream.stream_transport import StreamTransport
+from holdfast.stores.connection.transport import NoResponse, NotSent, Response
 
 NODES = ("http://a", "http://b", "http://c")
 RENEWAL = RenewBody("a-session-of-the-test")

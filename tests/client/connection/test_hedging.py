@@ -9,14 +9,14 @@ from collections import Counter
 import pytest
 
 import holdfast
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.requester import Requester
-from holdfast.connection.retry import REPEATS_BURST, REPEATS_PER_SECOND
-from holdfast.connection.transport import NoResponse, NotSent, Response
+from holdfast.locks.sessions.lease import RENEW_FRACTION, RISK_FRACTION, Lease
+from holdfast.locks.sessions.lease_keeper import RENEW_TRY_FRACTION, RENEW_TRY_SECONDS_MAX
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import RenewBody, StatusBody
-from holdfast.sessions.lease import RENEW_FRACTION, RISK_FRACTION, Lease
-from holdfast.sessions.lease_keeper import RENEW_TRY_FRACTION, RENEW_TRY_SECONDS_MAX
+from holdfast.stores.connection.endpoints import Endpoints
+from holdfast.stores.connection.requester import Requester
+from holdfast.stores.connection.retry import REPEATS_BURST, REPEATS_PER_SECOND
+from holdfast.stores.connection.transport import NoResponse, NotSent, Response
 from holdfast.testing.clock import VirtualClock, VirtualTime
 
 pytestmark = pytest.mark.slow

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.connection.endpoints import Endpoints, parse_endpoints
-from holdfast.connection.http import HttpTransport
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.protocol.requests import StatusBody
+from holdfast.stores.connection.endpoints import Endpoints, parse_endpoints
+from holdfast.stores.connection.http import HttpTransport
+from holdfast.stores.connection.transport import NoResponse, NotSent
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -111,7 +111,7 @@ async def test_malformed_or_oversized_http_response_raises_no_response_error(
     """
     from aiohttp import web
 
-    monkeypatch.setattr("holdfast.connection.http.RESPONSE_BYTES_MAX", 100)
+    monkeypatch.setattr("holdfast.stores.connection.http.RESPONSE_BYTES_MAX", 100)
     raw = {
         "text": web.Response(text="<html>"),
         "list": web.json_response([1]),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from holdfast.connection.stream.outbox import Outbox
+from holdfast.stores.connection.stream.outbox import Outbox
 
 
 class Box:

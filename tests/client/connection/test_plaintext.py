@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import holdfast
-from holdfast.connection.endpoints import parse_endpoints
+from holdfast.stores.connection.endpoints import parse_endpoints
 from holdfast_coordinator.local_cluster import find_free_ports
 from kit.command import holdfast_command, run
 

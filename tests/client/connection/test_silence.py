@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.connection.silence import SilenceTimer
+from holdfast.stores.connection.silence import SilenceTimer
 
 
 @pytest.fixture

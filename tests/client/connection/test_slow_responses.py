@@ -7,13 +7,13 @@ import math
 
 import pytest
 
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
-from holdfast.connection.requester import Requester
-from holdfast.connection.stream.pending_call import PendingCall
-from holdfast.connection.transport import NoResponse, Response
 from holdfast.protocol.bodies import ReleaseBody
 from holdfast.protocol.stream_entries import ProblemEntry, ReleasedEntry, ShortReleaseEntry
+from holdfast.stores.connection.endpoints import Endpoints
+from holdfast.stores.connection.hedging import HEDGE_DELAY_SECONDS
+from holdfast.stores.connection.requester import Requester
+from holdfast.stores.connection.stream.pending_call import PendingCall
+from holdfast.stores.connection.transport import NoResponse, Response
 from holdfast.testing.clock import VirtualClock, VirtualTime
 
 SESSION = "a-session-of-the-test"

@@ -9,15 +9,15 @@ from collections import Counter
 
 import pytest
 
-from holdfast.connection import activity, rebalancing
-from holdfast.connection.activity import Activity
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.leader_endpoint import LeaderTracker
-from holdfast.connection.rebalancing import Rebalancer
-from holdfast.connection.requester import Requester
-from holdfast.connection.transport import NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import RenewBody
+from holdfast.stores.connection import activity, rebalancing
+from holdfast.stores.connection.activity import Activity
+from holdfast.stores.connection.endpoints import Endpoints
+from holdfast.stores.connection.leader_endpoint import LeaderTracker
+from holdfast.stores.connection.rebalancing import Rebalancer
+from holdfast.stores.connection.requester import Requester
+from holdfast.stores.connection.transport import NotSent, Response
 from kit.activity import make_busy
 from kit.waiting import until
 

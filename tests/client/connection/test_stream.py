@@ -11,19 +11,19 @@ import pytest
 from aiohttp import web
 
 import holdfast
-from holdfast.connection import leader_endpoint, requester, retry
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.error_responses import http_status_of_error, response_from_http
-from holdfast.connection.http import HttpTransport
-from holdfast.connection.requester import Requester
-from holdfast.connection.stream import stream_connection, stream_transport
-from holdfast.connection.stream.stream_transport import StreamTransport
-from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.requests import Request
 from holdfast.protocol.stream_entries import RenewSessionEntry
 from holdfast.runtime.clock import BootClock
+from holdfast.stores.connection import leader_endpoint, requester, retry
+from holdfast.stores.connection.endpoints import Endpoints
+from holdfast.stores.connection.error_responses import http_status_of_error, response_from_http
+from holdfast.stores.connection.http import HttpTransport
+from holdfast.stores.connection.requester import Requester
+from holdfast.stores.connection.stream import stream_connection, stream_transport
+from holdfast.stores.connection.stream.stream_transport import StreamTransport
+from holdfast.stores.connection.transport import NoResponse, NotSent, Response
 from holdfast_jepsen.raw_calls import build_request
 from kit.activity import make_busy
 from kit.waiting import until

@@ -8,12 +8,12 @@ import msgpack
 import msgspec
 import pytest
 
-from holdfast.connection.stream import stream_frames
-from holdfast.connection.transport import FailedTry, NoResponse
 from holdfast.protocol import bodies, grants, stream_entries
 from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.protocol.stream_entries import MarkEntry
 from holdfast.results.granted import GrantBody, parse_grant_body
+from holdfast.stores.connection.stream import stream_frames
+from holdfast.stores.connection.transport import FailedTry, NoResponse
 from holdfast.stores.transport import build_outcome_body, success_response
 from holdfast.table.operations import Acquire, Attempt, Terms
 from holdfast.table.outcomes import Granted, Previous, StoredCheckpoint

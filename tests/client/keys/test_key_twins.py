@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from sqlalchemy.orm import Session
 
 import holdfast
-from holdfast.keys.key_templates import KeyTemplates
+from holdfast.locks.keys.key_templates import KeyTemplates
 from kit.waiting import block_until, until
 
 BERLIN, PLUS_ONE = ZoneInfo("Europe/Berlin"), timezone(timedelta(hours=1))

@@ -19,7 +19,7 @@ import pydantic
 import pytest
 
 import holdfast
-from holdfast.keys.key_templates import KeyTemplates, canonical_key_text
+from holdfast.locks.keys.key_templates import KeyTemplates, canonical_key_text
 
 HIDDEN = "made-up-secret"
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast.keys.key_templates import KeyTemplates
-from holdfast.keys.key_validation import invalid_key_reason
+from holdfast.locks.keys.key_templates import KeyTemplates
 from holdfast.protocol import bodies
 from holdfast.protocol import operations as requests
+from holdfast.protocol.key_validation import invalid_key_reason
 from holdfast.protocol.problems import Problem
 from holdfast.table.limits.definitions import Limits
 

@@ -11,7 +11,7 @@ import pytest
 import holdfast
 from holdfast.cli.arguments import DurationType, SecondsRange, TimestampType
 from holdfast.contrib.mutex import Mutex
-from holdfast.keys.key_templates import KeyTemplates, canonical_key_text
+from holdfast.locks.keys.key_templates import KeyTemplates, canonical_key_text
 
 ACCENTS = "a" + "\u0315" * 25_000 + "\u0300" * 25_000
 SURROGATE = "name\udce9"

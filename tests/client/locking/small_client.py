@@ -3,10 +3,10 @@
 import asyncio
 
 import holdfast
-from holdfast.connection.admission import Admission, Capacity
-from holdfast.connection.error_responses import response_from_http
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import RenewBody
+from holdfast.stores.connection.admission import Admission, Capacity
+from holdfast.stores.connection.error_responses import response_from_http
 
 CAPACITY = Capacity(places=4, seats=36, holders=10)
 TIMEOUT = 15.0

@@ -571,7 +571,7 @@ async def test_client_opens_new_session_when_a_long_wait_pins_too_many_cached_re
     For retries, the cluster keeps every response since the oldest unanswered request of a session (a client's lease).
     The client must therefore move new acquires to a new session, and close the old one when nothing uses it any more.
     """
-    monkeypatch.setattr("holdfast.locking.acquire_request.RETAINED_OUTCOMES_MAX", 3)
+    monkeypatch.setattr("holdfast.locks.acquiring.acquire_request.RETAINED_OUTCOMES_MAX", 3)
     kit.cluster.take("k")
     client = kit.client()
 

@@ -10,11 +10,11 @@ from collections import Counter
 import pytest
 
 import holdfast
-from holdfast.connection.admission import WAITERS_PER_KEY_MAX
-from holdfast.connection.gate import OLDEST_EVERY
+from holdfast.locks.settings import TTL_SECONDS
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import RenewBody
-from holdfast.settings import TTL_SECONDS
+from holdfast.stores.connection.admission import WAITERS_PER_KEY_MAX
+from holdfast.stores.connection.gate import OLDEST_EVERY
 from holdfast.testing import Cluster
 
 from .small_client import CAPACITY, TIMEOUT, Shop

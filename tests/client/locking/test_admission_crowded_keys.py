@@ -8,10 +8,10 @@ from collections import Counter
 import pytest
 
 import holdfast
-from holdfast.connection.admission import CROWDED_KEY_PERMITS, TABLE_CAPACITY
-from holdfast.connection.crowded_keys import PAUSE_SECONDS_MIN
+from holdfast.locks.settings import TTL_SECONDS
 from holdfast.protocol import bodies
-from holdfast.settings import TTL_SECONDS
+from holdfast.stores.connection.admission import CROWDED_KEY_PERMITS, TABLE_CAPACITY
+from holdfast.stores.connection.crowded_keys import PAUSE_SECONDS_MIN
 from holdfast.stores.memory import node
 from holdfast.table import cleanup
 from holdfast.table.operations import Acquire, CloseSession, OpenSession, Terms

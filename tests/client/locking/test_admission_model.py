@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 import holdfast
-from holdfast.connection import admission, failures, gate, turns
-from holdfast.connection.admission import Admission, Capacity
+from holdfast.stores.connection import admission, failures, gate, turns
+from holdfast.stores.connection.admission import Admission, Capacity
 from holdfast.testing import Cluster
 
 from .small_client import Shop

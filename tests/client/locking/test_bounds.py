@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast.connection.transport import NotSent, Response
-from holdfast.grant import guaranteed_lease_seconds, suggest_ttl
-from holdfast.sessions.lease import HoldTimeLimit, Lease
+from holdfast.locks.grant import guaranteed_lease_seconds, suggest_ttl
+from holdfast.locks.sessions.lease import HoldTimeLimit, Lease
+from holdfast.stores.connection.transport import NotSent, Response
 from kit.waiting import until
 
 RENEW = "sessions/renew"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.keys.key_templates import KeyTemplates
+from holdfast.locks.keys.key_templates import KeyTemplates
 from kit.waiting import until
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.blocking import loop_thread
+from holdfast.api.blocking import loop_thread
 from kit.waiting import block_until, until
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 import pytest
 
 import holdfast
-from holdfast.sessions.hold import ClientHold
+from holdfast.locks.sessions.hold import ClientHold
 
 both_decorators = pytest.mark.parametrize("decorator", ["once", "locked"])
 

@@ -15,8 +15,8 @@ from aiohttp import web
 
 import holdfast
 from holdfast import wire
-from holdfast.blocking.loop_thread import CrossThreadCall
-from holdfast.locking import cluster_calls
+from holdfast.api.blocking.loop_thread import CrossThreadCall
+from holdfast.locks.acquiring import cluster_calls
 from holdfast.stores.memory.transport import MemoryFeed
 from holdfast.verifying import verify
 from kit.waiting import block_until, until

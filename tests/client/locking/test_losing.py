@@ -84,7 +84,7 @@ async def test_at_risk_warning_precedes_lock_loss(kit: Any, step: Any) -> None:
     told: list[tuple[str, float]] = []
     client = kit.client(
         ttl=9.0,
-        hooks=holdfast.grant.Hooks(
+        hooks=holdfast.locks.grant.Hooks(
             on_at_risk=(lambda grant, left: told.append(("risk", left)),),
             on_lost=(lambda grant: told.append(("lost", grant.remaining())),),
         ),

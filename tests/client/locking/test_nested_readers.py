@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.grant import hold_of
+from holdfast.locks.grant import hold_of
 
 if TYPE_CHECKING:
     from holdfast.testing import Cluster

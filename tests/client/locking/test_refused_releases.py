@@ -9,7 +9,7 @@ import threading
 import pytest
 
 import holdfast
-from holdfast.sessions.hold import Hooks
+from holdfast.locks.sessions.hold import Hooks
 from kit.waiting import WITHIN_SECONDS, until
 
 RELEASE = "locks/release"

@@ -12,10 +12,10 @@ from unittest import mock
 import pytest
 
 import holdfast
-from holdfast import lock as lock_module
-from holdfast.blocking.loop_thread import CrossThreadCall
+from holdfast.api.blocking.loop_thread import CrossThreadCall
+from holdfast.locks import lock as lock_module
+from holdfast.locks.sessions.request_ids import RequestIdAllocator
 from holdfast.runtime.threads import CALLBACK_EXECUTOR
-from holdfast.sessions.request_ids import RequestIdAllocator
 from holdfast.testing import Cluster
 from kit.waiting import block_until
 

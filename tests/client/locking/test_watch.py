@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 import holdfast
-from holdfast.connection.sse_feed import EVENT_BYTES_MAX, MalformedEventStream, SseParser
+from holdfast.stores.connection.sse_feed import EVENT_BYTES_MAX, MalformedEventStream, SseParser
 from kit.waiting import until
 
 EVENTS = "events"

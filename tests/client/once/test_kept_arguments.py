@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.keys.key_templates import ConvertedArgument, KeyTemplates, canonical_key_text
+from holdfast.locks.keys.key_templates import ConvertedArgument, KeyTemplates, canonical_key_text
 from holdfast.once.serialization.arguments import ArgumentKeeper
 from holdfast.once.serialization.digest import ArgumentHasher
 

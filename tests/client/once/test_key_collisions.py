@@ -10,7 +10,7 @@ import pytest
 from celery import Celery
 
 from holdfast.contrib.celery import OnceTask, client_of
-from holdfast.keys.key_templates import KeyTemplates
+from holdfast.locks.keys.key_templates import KeyTemplates
 from holdfast.once import collisions
 
 

@@ -12,7 +12,7 @@ from datetime import timedelta
 import pytest
 
 import holdfast
-from holdfast.keys.key_templates import KeyTemplates
+from holdfast.locks.keys.key_templates import KeyTemplates
 from holdfast.testing import Cluster
 from kit.deploys import deploy
 

@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 import holdfast
-from holdfast.locking.cluster_calls import ClusterCalls
+from holdfast.locks.acquiring.cluster_calls import ClusterCalls
 from holdfast.once import due_keys, passes
 from holdfast.once.reconcile import ReconcileOptions, bind_functions
 from holdfast.once.scheduler import HANGING_MAX, Scheduler

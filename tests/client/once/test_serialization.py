@@ -18,7 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.keys.key_templates import KeyTemplates
+from holdfast.locks.keys.key_templates import KeyTemplates
 from holdfast.once.serialization.digest import ArgumentHasher
 from holdfast.once.serialization.results import CONVERSION_ERRORS, ResultCodec
 

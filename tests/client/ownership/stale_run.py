@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import holdfast
-from holdfast.grant import hold_of
-from holdfast.sessions.claims import claim_of
+from holdfast.locks.grant import hold_of
+from holdfast.locks.sessions.claims import claim_of
 from kit.waiting import WITHIN_SECONDS, block_until
 
 from .actors import DIRECT, TASK_CARRIERS, Host, call_directly
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from concurrent.futures import Future
 
-    from holdfast.sessions.claims import Claim
+    from holdfast.locks.sessions.claims import Claim
 
     from .actors import Call, Route
     from .stage import Stage

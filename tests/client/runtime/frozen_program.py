@@ -74,7 +74,7 @@ def load_shop(model: type) -> dict:
 
 def describe_cases(shop: dict) -> dict[str, list]:
     """Return the key, digest, kept argument and stored result of each case, after checking that the values round-trip."""
-    from holdfast.keys.key_templates import KeyTemplates, canonical_key_text
+    from holdfast.locks.keys.key_templates import KeyTemplates, canonical_key_text
     from holdfast.once.serialization.arguments import ArgumentKeeper
     from holdfast.once.serialization.digest import ArgumentHasher
     from holdfast.once.serialization.results import ResultCodec

@@ -7,7 +7,7 @@ import gc
 import pytest
 
 import holdfast
-from holdfast.sessions import cleanup
+from holdfast.locks.sessions import cleanup
 from holdfast.testing import Cluster
 from kit.waiting import WITHIN_SECONDS, block_until, until
 

@@ -12,10 +12,10 @@ from unittest.mock import AsyncMock, create_autospec, patch
 import pytest
 
 import holdfast
-from holdfast.blocking.lock import BlockingLock
+from holdfast.api.blocking.lock import BlockingLock
 from holdfast.contrib.leading import Leadership
+from holdfast.locks.sessions import context_holds
 from holdfast.runtime.mistakes import LockDecorator
-from holdfast.sessions import context_holds
 from holdfast_ledger import AsyncLedger
 
 SECOND = timedelta(seconds=1)

@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import aiohttp
 import pytest
 
-from holdfast.connection import connect_errors
 from holdfast.runtime import extras
+from holdfast.stores.connection import connect_errors
 
 PROGRAM = Path(__file__).with_name("windows_program.py")
 ENVIRONMENT = {

@@ -161,7 +161,7 @@ def use_clients(address, transport="stream"):
 
 def use_cluster(endpoints):
     use_clients(endpoints)
-    assert "holdfast.blocking.direct_stream" in sys.modules
+    assert "holdfast.api.blocking.direct_stream" in sys.modules
     use_clients(endpoints, "http")
 
 

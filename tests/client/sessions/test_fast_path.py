@@ -10,16 +10,16 @@ import msgspec
 import pytest
 
 import holdfast
-from holdfast.client import AsyncClient
-from holdfast.connection.stream import stream_frames
-from holdfast.connection.stream.pending_call import PendingCall
-from holdfast.connection.transport import NoResponse, NotSent, Response
-from holdfast.lock import Lock
-from holdfast.options import DEFAULTS, AttemptOptions, LockOptions
+from holdfast.api.asynchronous import AsyncClient
+from holdfast.locks.lock import Lock
+from holdfast.locks.options import DEFAULTS, AttemptOptions, LockOptions
+from holdfast.locks.settings import Ports, Settings
 from holdfast.protocol import bodies, stream_entries
 from holdfast.protocol.requests import Request, request_fields
 from holdfast.protocol.stream_wire import ACQUIRE, CLOSE, COMPLETE, OPEN, REFUSED, RELEASE
-from holdfast.settings import Ports, Settings
+from holdfast.stores.connection.stream import stream_frames
+from holdfast.stores.connection.stream.pending_call import PendingCall
+from holdfast.stores.connection.transport import NoResponse, NotSent, Response
 
 GRANT_FIELDS = [
     *(name for name in holdfast.Grant.__slots__ if name[0] != "_"),

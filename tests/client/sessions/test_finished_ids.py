@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from holdfast.client import AsyncClient
+from holdfast.api.asynchronous import AsyncClient
+from holdfast.locks.settings import Ports, Settings
 from holdfast.protocol.bodies import AcquireBody, CancelBody
 from holdfast.runtime.clock import BootClock
-from holdfast.settings import Ports, Settings
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 from typing import get_args
 
-from holdfast.sessions.handover import Handover, State
+from holdfast.locks.sessions.handover import Handover, State
 
 TRANSITIONS = {
     ("requested", "refuse"): "refused",

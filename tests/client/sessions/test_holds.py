@@ -9,20 +9,20 @@ from collections import Counter
 import pytest
 
 from holdfast.errors import LossCode, NotAcquired
-from holdfast.grant import Grant, hold_of
-from holdfast.options import DEFAULTS, LockOptions
-from holdfast.sessions import by_key, holds
-from holdfast.sessions.by_key import NOT_HELD_MESSAGE
-from holdfast.sessions.callers import find_origin
-from holdfast.sessions.hold import ClientHold, Hooks
-from holdfast.sessions.holds import (
+from holdfast.locks.grant import Grant, hold_of
+from holdfast.locks.options import DEFAULTS, LockOptions
+from holdfast.locks.sessions import by_key, holds
+from holdfast.locks.sessions.by_key import NOT_HELD_MESSAGE
+from holdfast.locks.sessions.callers import find_origin
+from holdfast.locks.sessions.hold import ClientHold, Hooks
+from holdfast.locks.sessions.holds import (
     LOGGED_LOCKS_MAX,
     HoldRegistry,
     describe_grants,
 )
-from holdfast.sessions.lease import Lease
-from holdfast.sessions.self_waits import raise_if_self_deadlock
-from holdfast.settings import Settings
+from holdfast.locks.sessions.lease import Lease
+from holdfast.locks.sessions.self_waits import raise_if_self_deadlock
+from holdfast.locks.settings import Settings
 
 ME, OTHER = threading.Thread(name="me"), threading.Thread(name="other")
 SETTINGS = Settings((), owner="worker")

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.sessions import known_cluster
-from holdfast.sessions.known_cluster import KnownCluster
+from holdfast.locks.sessions import known_cluster
+from holdfast.locks.sessions.known_cluster import KnownCluster
 
 OWN, OTHER = "a" * 32, "b" * 32
 

@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.connection.retry import FailureKind, RetryPolicy, next_retry_delay
-from holdfast.sessions.lease import (
+from holdfast.locks.sessions.lease import (
     HoldTimeLimit,
     Lease,
     LeasePhase,
     safe_lease_deadline,
 )
+from holdfast.stores.connection.retry import FailureKind, RetryPolicy, next_retry_delay
 
 
 def test_lease_deadline_counts_from_send_time_minus_margin() -> None:

@@ -11,9 +11,9 @@ import pytest
 
 import holdfast
 from holdfast import wire
-from holdfast.connection.transport import Response
+from holdfast.locks.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_off
 from holdfast.protocol.bodies import ReleaseBody
-from holdfast.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_off
+from holdfast.stores.connection.transport import Response
 from holdfast.table.rules import operator_rules
 from holdfast.testing.link import FaultInjectingTransport
 

@@ -4,10 +4,10 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import holdfast
-from holdfast.blocking.lock import BlockingLock
-from holdfast.lock import LockEntry
-from holdfast.sessions.callers import Origin
-from holdfast.sessions.claim_tables import ObjectClaims
+from holdfast.api.blocking.lock import BlockingLock
+from holdfast.locks.lock import LockEntry
+from holdfast.locks.sessions.callers import Origin
+from holdfast.locks.sessions.claim_tables import ObjectClaims
 
 
 def test_two_workers_that_release_at_once_end_different_uses(monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 from asgiref.sync import sync_to_async
 
 import holdfast
-from holdfast.sessions import callers, context_holds
+from holdfast.locks.sessions import callers, context_holds
 from kit.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.sampled("call")]

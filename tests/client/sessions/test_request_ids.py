@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.sessions.request_ids import RequestIdAllocator
+from holdfast.locks.sessions.request_ids import RequestIdAllocator
 
 
 def allocate(ids):

@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from holdfast.connection.admission import Admission
-from holdfast.connection.transport import NoResponse, Response
+from holdfast.locks.sessions import revivals
+from holdfast.locks.sessions.request_ids import RequestIdAllocator
 from holdfast.protocol.claims import Claims, DropWaitBody, HoldClaim, WaitClaim
 from holdfast.runtime.background import BackgroundTasks
-from holdfast.sessions import revivals
-from holdfast.sessions.request_ids import RequestIdAllocator
+from holdfast.stores.connection.admission import Admission
+from holdfast.stores.connection.transport import NoResponse, Response
 
 TICKS_PER_LEASE = 12
 TICKS_PER_RENEWAL = 4

@@ -13,7 +13,7 @@ import pytest
 from asgiref.sync import sync_to_async
 
 import holdfast
-from holdfast.sessions import claims
+from holdfast.locks.sessions import claims
 from kit.waiting import until
 
 KEY = "1234collectPayment"

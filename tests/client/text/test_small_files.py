@@ -9,15 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import holdfast
-from holdfast.connection.credentials import parse_bearer_token
-from holdfast.text import pem_files
-from holdfast.text.small_files import (
+from holdfast.runtime.text import pem_files
+from holdfast.runtime.text.small_files import (
     UnreadableFile,
     decode_text,
     env_variable_bytes,
     expand_path,
     parse_secret,
 )
+from holdfast.stores.connection.credentials import parse_bearer_token
 
 VALUE = "holdfast_0123456789abcdef"
 

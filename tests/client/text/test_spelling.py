@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.text.spelling import (
+from holdfast.runtime.text.spelling import (
     NORMALIZED_CHARS_MAX,
     describe_character,
     find_invisible_character,

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 import holdfast
 from holdfast.cli.app import command
-from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from kit.nodes import leader_of
 from kit.providers import OnceProvider
 from kit.waiting import until

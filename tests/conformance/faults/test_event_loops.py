@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.sessions import session
+from holdfast.locks.sessions import session
 from holdfast_jepsen.threads.event_loops import check_event_loops
 from kit.waiting import block_until, until
 

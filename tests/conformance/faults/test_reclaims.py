@@ -15,10 +15,10 @@ import redis
 from sqlalchemy import NullPool, create_engine
 
 import holdfast
-from holdfast.connection.transport import NoResponse
+from holdfast.locks.sessions import lease, revivals
 from holdfast.protocol.requests import RenewBody
-from holdfast.sessions import lease, revivals
 from holdfast.stores.base import not_held_refusal
+from holdfast.stores.connection.transport import NoResponse
 from holdfast.stores.pauses import Pause
 from holdfast.stores.redis.functions import PAUSE_ROW, PREFIX
 from holdfast.stores.sql.mysql import tables as mysql_tables

@@ -16,7 +16,7 @@ from celery.exceptions import ImproperlyConfigured, Reject, Retry, TaskRevokedEr
 import holdfast
 from holdfast.contrib import celery as contrib
 from holdfast.contrib.celery import ATTEMPTS_HEADER, LockedTask, client_of
-from holdfast.settings import process_owner
+from holdfast.locks.settings import process_owner
 from kit.waiting import block_until
 
 if TYPE_CHECKING:

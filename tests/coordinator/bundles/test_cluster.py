@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import holdfast
-from holdfast.sessions.known_cluster import get_shared_memory
+from holdfast.locks.sessions.known_cluster import get_shared_memory
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.net import namespaces

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.app import command
-from holdfast.text.placeholders import is_placeholder
+from holdfast.runtime.text.placeholders import is_placeholder
 from holdfast_coordinator.config import ConfigError, load
 
 SECRET = "secret: 0123456789abcdef0123\n"  # noqa: S105 - of a test

@@ -7,7 +7,7 @@ from typing import get_args, get_type_hints
 import pytest
 import yaml
 
-from holdfast.health.config_concerns import _TEXTS_BY_KIND
+from holdfast.monitoring.health.config_concerns import _TEXTS_BY_KIND
 from holdfast_coordinator.config import INSECURE, ConfigError, load
 from holdfast_coordinator.config.types import Concern
 

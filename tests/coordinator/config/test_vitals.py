@@ -12,11 +12,11 @@ import trustme
 import yaml
 
 from holdfast.protocol.cluster.node_report import DiskSyncTimes
+from holdfast.runtime.text.certificate_dates import earliest_expiry_ms
 from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Entry
-from holdfast.text.certificate_dates import earliest_expiry_ms
 from holdfast_coordinator import config
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.node.diagnostics.vitals import (

@@ -11,7 +11,7 @@ from playwright.async_api import expect
 
 import holdfast
 from coordinator.console.store_scene import serve
-from holdfast.portable import describe_seal
+from holdfast.table.portable import describe_seal
 from kit.command import run
 
 pytestmark = [

@@ -19,10 +19,10 @@ from schemathesis.pytest.lazy import get_all_tests
 from schemathesis.specs.openapi.checks import positive_data_acceptance
 
 from holdfast import wire
+from holdfast.runtime.text.spelling import find_invisible_character
 from holdfast.table.event_log import EventRecord, Kind
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Mode, OnUnclean, ReleaseOutcome
-from holdfast.text.spelling import find_invisible_character
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import create_app, read_openapi_document, start_http
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from holdfast.once.heartbeat import OWNER_PREFIX
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.once import doubt_summary
 from holdfast.table.operations import Entry, ImportRecords, OpenSession, Origin, Resolve
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from holdfast_coordinator.http.server.reconciler_monitor import ReconcilerScan
 
 

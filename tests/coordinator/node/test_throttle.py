@@ -8,10 +8,10 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from holdfast.portable import PortableRecord
 from holdfast.protocol.cluster.node_report import BacklogStatus
 from holdfast.table import operations as op
 from holdfast.table.outcomes import Granted, Overloaded, Refused
+from holdfast.table.portable import PortableRecord
 from holdfast_coordinator.node import peer_levels
 from holdfast_coordinator.node.diagnostics.readiness import why_not_ready
 from holdfast_coordinator.node.load_shedding import IN_FLIGHT_INITIAL

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.connection.error_responses import response_from_http
+from holdfast.stores.connection.error_responses import response_from_http
 from holdfast.table.limits.definitions import Limits
 from holdfast.wire import HTTP_STATUS, Code
 from holdfast_jepsen.checker.ordering import check_session_lifetimes

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.errors import LimitReached, UnknownOutcome, Unreachable
+from holdfast.stores.connection.transport import NoResponse, NotSent, Response
 from holdfast.table.operations import Acquire, OpenSession
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from holdfast.settings import TTL_SECONDS
+from holdfast.locks.settings import TTL_SECONDS
 from holdfast_jepsen.live import lock_holders
 from holdfast_jepsen.live.disks import slow_disk
 from holdfast_jepsen.live.nemesis import outages

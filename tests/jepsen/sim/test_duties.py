@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
-from holdfast import election
-from holdfast.connection.turns import LongTurns
-from holdfast.locking.waiter import Waiter
+from holdfast.locks import election
+from holdfast.locks.acquiring.waiter import Waiter
 from holdfast.payments.flow import PaymentCall
+from holdfast.stores.connection.turns import LongTurns
 from holdfast_coordinator.node.cleanup_driver import CleanupDriver
 from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.mutation.scoreboard.duplicate_mutants import DUPLICATE_MUTANTS

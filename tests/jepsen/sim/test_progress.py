@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.client import AsyncClient
-from holdfast.connection.endpoints import Endpoints
+from holdfast.api.asynchronous import AsyncClient
+from holdfast.stores.connection.endpoints import Endpoints
 from holdfast.table.event_log import EventLog, EventRecord
 from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME

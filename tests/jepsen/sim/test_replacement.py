@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.sessions.known_cluster import KnownCluster
+from holdfast.locks.sessions.known_cluster import KnownCluster
 from holdfast.table.once import succession
 from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
 from holdfast_jepsen.sim.replacement import check_replacements

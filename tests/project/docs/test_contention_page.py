@@ -8,7 +8,7 @@ from pathlib import Path
 import promql_parser
 import pytest
 
-from holdfast.timings import DESCRIPTIONS
+from holdfast.locks.timings import DESCRIPTIONS
 
 PAGE = (Path(__file__).parents[3] / "docs/operations/contention.md").read_text()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.connection import credentials
+from holdfast.stores.connection import credentials
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.config import INSECURE, HttpLimits, load
 from kit.command import run_for_json

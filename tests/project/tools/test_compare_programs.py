@@ -9,7 +9,7 @@ import holdfast_coordinator
 
 FAULT = """
 import logging
-from holdfast.blocking import connect_sync as connect_quietly
+from holdfast.api.blocking import connect_sync as connect_quietly
 
 def connect_sync(*arguments, **options):
     logging.getLogger("holdfast").warning("a planted warning")

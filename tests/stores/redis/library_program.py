@@ -19,7 +19,7 @@ import redis
 import trustme
 
 import holdfast
-from holdfast.blocking.loop_thread import LoopThread
+from holdfast.api.blocking.loop_thread import LoopThread
 from holdfast.stores.redis import connections as redis_connections
 
 SILENCE_SECONDS = 1.0

@@ -13,7 +13,7 @@ import pytest
 import redis
 
 import holdfast
-from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.redis import store as redis_store
 from holdfast.stores.redis.batches import SCRIPTS_PER_BATCH_MAX
 from holdfast.stores.redis.functions import PREFIX

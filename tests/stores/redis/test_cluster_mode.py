@@ -12,8 +12,8 @@ import pytest
 from redis.crc import key_slot
 
 import holdfast
-from holdfast.blocking.loop_thread import LoopThread
-from holdfast.connection.transport import NotSent
+from holdfast.api.blocking.loop_thread import LoopThread
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.redis.functions import PAUSE_ROW, PREFIX
 from holdfast.stores.redis.route import Route
 from holdfast_jepsen.raw_calls import raw_call
@@ -214,7 +214,7 @@ async def test_client_returns_to_the_given_address_when_the_followed_node_fails(
     monkeypatch: pytest.MonkeyPatch,
     fault: Callable[[Proxy], None],
 ) -> None:
-    monkeypatch.setattr("holdfast.connection.requester.TRY_SECONDS", 1.1)
+    monkeypatch.setattr("holdfast.stores.connection.requester.TRY_SECONDS", 1.1)
     async with Proxy(redis_server.port) as first, holdfast.connect(fake.url, ttl=600.0) as client:
         fake.errors.insert(0, f"MOVED {SLOT} 127.0.0.1:{first.port}")
         assert await client.acquire_lock("k")

@@ -13,10 +13,10 @@ import pytest
 import sqlalchemy as sa
 
 import holdfast
-from holdfast.connection import requester
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.runtime import threads
 from holdfast.stores import direct_calls
+from holdfast.stores.connection import requester
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.call_batches import CallBatcher
 from holdfast.stores.sql.dialect.fast_conditions import ACKNOWLEDGED_MAX
 from holdfast.stores.sql.losses.witnesses import Witnesses

@@ -13,9 +13,9 @@ import pytest
 import sqlalchemy as sa
 
 import holdfast
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.runtime import threads, work_queue
 from holdfast.stores import direct_calls
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.connections import deadlines, pipeline
 from holdfast.stores.sql.dialect import fast_conditions
 from holdfast.stores.sql.postgresql import poolers

@@ -9,14 +9,14 @@ import pytest
 import sqlalchemy as sa
 
 import holdfast
-from holdfast.connection.transport import NotSent
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.postgresql import dialect
 from holdfast.stores.sql.rows import key_rows
 from holdfast.stores.sql.runner.database import Database
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from kit.cutting import (
     IGNORE_ABANDONED_CONNECTIONS,
     POSTGRES_ROUTES,

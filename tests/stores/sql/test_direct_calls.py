@@ -10,11 +10,11 @@ import pytest
 import sqlalchemy as sa
 
 import holdfast
-from holdfast.connection.hedging import HedgePolicy
-from holdfast.connection.requester import ACKNOWLEDGED
 from holdfast.runtime import threads
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores import direct_calls
+from holdfast.stores.connection.hedging import HedgePolicy
+from holdfast.stores.connection.requester import ACKNOWLEDGED
 from holdfast.stores.sql.call_batches import CallBatcher
 from holdfast.stores.sql.calls import acquires
 from holdfast.stores.sql.postgresql.fast_path import PostgresLocks

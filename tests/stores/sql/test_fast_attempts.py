@@ -13,11 +13,11 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 
 import holdfast
-from holdfast.connection.transport import NoResponse
 from holdfast.runtime import threads, work_queue
 from holdfast.stores import direct_calls
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import DoneResult, Refusal
+from holdfast.stores.connection.transport import NoResponse
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.pauses import Pause
 from holdfast.stores.sql.calls import acquires, endings, forcing, reads, session_calls

@@ -29,7 +29,7 @@ def _without_timers(monkeypatch):
     """Disable polls, timeouts and cleanup, so that only the test's own transactions run."""
     for name in ("POLL_FIRST_SECONDS", "POLL_MAX_SECONDS", "POLL_FALLBACK_SECONDS"):
         monkeypatch.setattr(waiting, name, HOUR)
-    monkeypatch.setattr("holdfast.connection.requester.RESEND_INTERVAL_SECONDS", HOUR)
+    monkeypatch.setattr("holdfast.stores.connection.requester.RESEND_INTERVAL_SECONDS", HOUR)
     exchange = direct_calls.DirectCalls.exchange
     monkeypatch.setattr(direct_calls.DirectCalls, "exchange", lambda *call: exchange(*call[:3], 60))
     monkeypatch.setattr(threads, "has_greenlets", lambda: False)  # other tests import gevent

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 import holdfast
-from holdfast.portable import PortableRecord
 from holdfast.stores.sql.dialect import DIALECTS
+from holdfast.table.portable import PortableRecord
 from kit.late_commits import commit_unseen_before
 from kit.mysql import BOTH
 

@@ -18,9 +18,9 @@ import trustme
 from sqlalchemy import NullPool, create_engine, event, make_url
 
 import holdfast
-from holdfast.connection.transport import NotSent
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import Refusal, overloaded_refusal
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.sql.calls import session_calls
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.dialect import get_dialect

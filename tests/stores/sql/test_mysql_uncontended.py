@@ -9,8 +9,8 @@ import pytest
 import sqlalchemy as sa
 
 import holdfast
-from holdfast.connection.transport import NotSent
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.sql.calls import session_calls
 from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.first_tries import FirstTries

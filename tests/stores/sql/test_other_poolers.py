@@ -11,8 +11,8 @@ import pytest
 import sqlalchemy as sa
 
 import holdfast
-from holdfast.connection.transport import NoResponse
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.connection.transport import NoResponse
 from holdfast.stores.sql.connections.pipeline import get_pipeline, send
 from holdfast.stores.sql.postgresql import preparing
 from holdfast.stores.sql.runner.database import Database

@@ -16,7 +16,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import holdfast
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.runtime import threads, work_queue
 from holdfast.stores import direct_calls
 from holdfast.stores.address import parse_store_address
@@ -29,6 +28,7 @@ from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema.tables import records, requests
 from holdfast.table.entities import Closure, DoubtDetails, Hold
 from holdfast.table.operations import Attempt, Terms
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from holdfast.wire import Code
 from kit.cutting import open_route
 from kit.waiting import block_until

@@ -11,9 +11,9 @@ from sqlalchemy import create_engine, event, func, select, text, update
 from sqlalchemy.exc import OperationalError
 
 import holdfast
-from holdfast.connection import admission
 from holdfast.stores import waiting as waits
 from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.connection import admission
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import acquires, endings, session_calls
 from holdfast.stores.sql.calls import reads as looking

@@ -11,8 +11,6 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from holdfast.connection.transport import NotSent
-from holdfast.portable import PortableRecord
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import (
     PREVIOUS_HOLDS_RETAINED,
@@ -20,6 +18,7 @@ from holdfast.stores.base import (
     DoneResult,
     StoreAcquireRequest,
 )
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.pauses import Pause
 from holdfast.stores.sql.calls import (
     acquires,
@@ -41,6 +40,7 @@ from holdfast.stores.sql.runner.batches import run_batch
 from holdfast.stores.sql.runner.database import Database
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.table.operations import Attempt, ForceRelease, ImportRecords, Release
+from holdfast.table.portable import PortableRecord
 from kit import mysql
 from kit.waiting import block_until
 

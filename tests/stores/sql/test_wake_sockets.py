@@ -20,7 +20,7 @@ async def test_waiters_that_never_poll_learn_of_the_end_of_a_hold(tmp_path, monk
         monkeypatch.setattr(waiting, name, 3_600.0)
     sleepers = []  # instead of the list through which a release wakes its own process
     monkeypatch.setattr(waiting, "_add_polling_waiter", lambda *call: sleepers.append(call))
-    monkeypatch.setattr("holdfast.connection.requester.RESEND_INTERVAL_SECONDS", 3_600.0)
+    monkeypatch.setattr("holdfast.stores.connection.requester.RESEND_INTERVAL_SECONDS", 3_600.0)
     url = f"sqlite:///{tmp_path / 'locks.db'}"
 
     async def wait():

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from holdfast.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.table.formats import codec
 from holdfast.table.formats.codec import (
     EncodedOperation,
@@ -49,6 +48,7 @@ from holdfast.table.operations import (
     Withdraw,
 )
 from holdfast.table.outcomes import Refused
+from holdfast.table.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast_jepsen.doubles.entries import decode_operation, encode_entry
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 from msgspec.structs import astuple, fields
 
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.table.formats import layouts
 from holdfast.table.formats.codec import encode_lock_options, encode_operation
 from holdfast.table.formats.layouts import required_level
@@ -25,6 +24,7 @@ from holdfast.table.operations import (
     Resolve,
     Terms,
 )
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from holdfast_jepsen.model.reference.machine import required_format_level
 
 

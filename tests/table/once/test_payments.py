@@ -8,7 +8,6 @@ from __future__ import annotations
 import pytest
 
 from holdfast import wire
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.table.formats.levels import PAYMENTS_LEVEL, TAKEOVER_AT_LIMIT_LEVEL
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits
@@ -29,6 +28,7 @@ from holdfast.table.operations import (
     Terms,
 )
 from holdfast.table.outcomes import Granted
+from holdfast.table.portable import PortableDoubt, PortableRecord
 
 HOUR_MS = 3_600_000
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.portable import PortableRecord
 from holdfast.table.formats.levels import CLUSTER_ID_LEVEL, STRAY_CLIENTS_LEVEL
 from holdfast.table.incarnations import begin_incarnation
 from holdfast.table.invariants import check_invariants
@@ -27,6 +26,7 @@ from holdfast.table.operations import (
     Terms,
 )
 from holdfast.table.outcomes import Granted
+from holdfast.table.portable import PortableRecord
 
 OTHER = "0" * 32
 TTL_MS = 60_000

@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import astuple, replace
 
 from holdfast import wire
-from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableDoubt, PortableRecord
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.formats.packing import pack
 from holdfast.table.invariants import check_invariants
@@ -31,6 +30,7 @@ from holdfast.table.operations import (
     SetVerification,
     Terms,
 )
+from holdfast.table.portable import RECORDS_PER_IMPORT_MAX, PortableDoubt, PortableRecord
 from holdfast.table.queries import scanning
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.sim.table import life_cycle, transfers

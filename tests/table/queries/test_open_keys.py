@@ -6,7 +6,6 @@ import random
 
 import pytest
 
-from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.table import event_log
 from holdfast.table.containers import sorted_keys
 from holdfast.table.formats.levels import HIGHEST_LEVEL
@@ -32,6 +31,7 @@ from holdfast.table.operations import (
     SetVerification,
     Terms,
 )
+from holdfast.table.portable import PortableDoubt, PortableRecord
 from holdfast.table.queries import key_index, scanning
 from holdfast.table.queries.scanning import IN_USE, KeyPageScan, closed_key_filter
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore

@@ -6,7 +6,6 @@ import pytest
 from driver import Driver
 from msgspec.structs import replace
 
-from holdfast.portable import MoveState
 from holdfast.table.incarnations import begin_incarnation
 from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.limits.limit_rules import build_set_limits
@@ -21,6 +20,7 @@ from holdfast.table.operations import (
     ReplaceHold,
 )
 from holdfast.table.outcomes import Applied, Granted, Queued
+from holdfast.table.portable import MoveState
 from holdfast.table.rules import seals
 from holdfast.table.rules.refusals import sealed_refusal
 

@@ -13,7 +13,7 @@ from typing import Final
 import holdfast
 from holdfast.cli.formatting import describe_state
 from holdfast.payments.description import describe_payment
-from holdfast.text.escaping import escape_keeping_newlines
+from holdfast.runtime.text.escaping import escape_keeping_newlines
 
 COLUMNS: Final = (
     *("key", "token", "state", "since", "owner", "context", "error"),

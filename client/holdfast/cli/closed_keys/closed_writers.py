@@ -21,8 +21,8 @@ from holdfast.cli.layout import INDENT, KeyTable, measure_text, shorten_text, wr
 from holdfast.cli.output import fail, format_json
 from holdfast.cli.streams import stage_output
 from holdfast.payments.description import describe_payment, summarize_payment
-from holdfast.text.escaping import escape_unprintable
-from holdfast.text.small_files import UnreadableFile
+from holdfast.runtime.text.escaping import escape_unprintable
+from holdfast.runtime.text.small_files import UnreadableFile
 
 PADDED_WIDTH_MAX: Final = 60
 """The widest that a column is padded. A longer cell shifts the rest of its own row, instead of widening every row."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from holdfast.text.spelling import normalize_text
+from holdfast.runtime.text.spelling import normalize_text
 
 _WHOLE_NUMBER: Final = re.compile(r"[-+]?[0-9]+")
 

@@ -12,9 +12,9 @@ import msgspec
 from holdfast import wire
 from holdfast.cli.closed_keys import closed_csv, converted_cells, spreadsheet
 from holdfast.cli.errors import explain_missing_extras
+from holdfast.runtime.text.escaping import shorten
+from holdfast.runtime.text.spelling import SPACES, normalize_text, strip_invisible
 from holdfast.table.rules.validation import check_key
-from holdfast.text.escaping import shorten
-from holdfast.text.spelling import SPACES, normalize_text, strip_invisible
 
 DONE: Final = "done"
 DECLINED: Final = "declined"

@@ -26,8 +26,8 @@ from holdfast.cli.output import (
 )
 from holdfast.cli.streams import open_input
 from holdfast.payments.description import describe_payment
-from holdfast.text.escaping import escape_unprintable
-from holdfast.text.small_files import UnreadableFile, read_stream_with_limit
+from holdfast.runtime.text.escaping import escape_unprintable
+from holdfast.runtime.text.small_files import UnreadableFile, read_stream_with_limit
 
 FILE_BYTES_MAX: Final = 256 << 20
 """The maximum size of a file of decisions, which is read into memory: about a million rows."""

@@ -9,9 +9,9 @@ import itertools
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from holdfast.text.csv_header import find_header, locate_columns
-from holdfast.text.small_files import UnreadableFile, decode_text, require_utf8
-from holdfast.text.spelling import normalize_text
+from holdfast.runtime.text.csv_header import find_header, locate_columns
+from holdfast.runtime.text.small_files import UnreadableFile, decode_text, require_utf8
+from holdfast.runtime.text.spelling import normalize_text
 
 ZIP_SIGNATURE: Final = b"PK\x03\x04"
 """The start of an .xlsx workbook, which `workbook.py` reads."""

@@ -20,8 +20,8 @@ from openpyxl.utils import get_column_letter
 
 from holdfast.cli.closed_keys import spreadsheet
 from holdfast.cli.closed_keys.spreadsheet import Row
-from holdfast.text.csv_header import HEADER_ROW_MAX, locate_columns
-from holdfast.text.small_files import UnreadableFile
+from holdfast.runtime.text.csv_header import HEADER_ROW_MAX, locate_columns
+from holdfast.runtime.text.small_files import UnreadableFile
 
 UNPACKED_BYTES_MAX: Final = 64 << 20
 """The maximum uncompressed size of a workbook: about 50,000 keys."""

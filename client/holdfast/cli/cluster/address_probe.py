@@ -50,7 +50,7 @@ async def probe_http(cluster: str, node: str, url: str) -> str | None:
     """
     import aiohttp
 
-    from holdfast.connection.connect_errors import describe_connect_error
+    from holdfast.stores.connection.connect_errors import describe_connect_error
 
     target = f"{url.rstrip('/')}{wire.API_PREFIX}/cluster"
     try:

@@ -21,14 +21,18 @@ from holdfast.cli.connection import (
     require_intended_endpoints,
 )
 from holdfast.cli.output import fail
-from holdfast.connection.credentials import build_authorization
-from holdfast.connection.endpoints import Endpoints, parse_endpoints
-from holdfast.connection.failures import RetryableFailure, classify_outcome, unreachable_error
-from holdfast.connection.retry import FailureKind, RetryPolicy
-from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.errors import UnknownOutcome, Unreachable
-from holdfast.health import denials
+from holdfast.monitoring.health import denials
 from holdfast.protocol.decoding import decode_problem
+from holdfast.stores.connection.credentials import build_authorization
+from holdfast.stores.connection.endpoints import Endpoints, parse_endpoints
+from holdfast.stores.connection.failures import (
+    RetryableFailure,
+    classify_outcome,
+    unreachable_error,
+)
+from holdfast.stores.connection.retry import FailureKind, RetryPolicy
+from holdfast.stores.connection.transport import NoResponse, NotSent, Response
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -144,7 +148,7 @@ def _exit_code_for_error(code: object) -> int:
 
 def classify_probe_failure(url: str, error: Exception) -> NotSent:
     """Convert the `error` of a read-only request, such as a health check, to `NotSent`, which marks a failure as safe to retry."""
-    from holdfast.connection import connect_errors
+    from holdfast.stores.connection import connect_errors
 
     if isinstance(error, connect_errors.CONNECT_ERRORS):
         return connect_errors.classify_connect_error(url, error)
@@ -165,7 +169,7 @@ def error_from_failure(failure: NotSent | NoResponse) -> AdminRequestError:
 
 def describe_request_error(url: str, error: Exception) -> str:
     """Explain why a request to `url` got no usable response, with a remedy if one is known."""
-    from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
+    from holdfast.stores.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
 
     if isinstance(error, CONNECT_ERRORS):
         return str(unreachable_error(classify_connect_error(url, error)))
@@ -223,8 +227,8 @@ async def send_to_cluster(
     Raises:
         AdminRequestError: No node confirmed the request.
     """
-    from holdfast.connection.requester import Requester
     from holdfast.runtime.clock import BootClock
+    from holdfast.stores.connection.requester import Requester
 
     clock = BootClock()
     transport = _AdminTransport(http, urls, read, on_failure, clock)
@@ -332,7 +336,7 @@ class _AdminTransport:
         """
         import aiohttp
 
-        from holdfast.connection import connect_errors
+        from holdfast.stores.connection import connect_errors
 
         timeout = aiohttp.ClientTimeout(PROBE_TIMEOUT_SECONDS)
         try:
@@ -351,8 +355,8 @@ class _AdminTransport:
     async def _exchange(self, endpoint: str, request: AdminRequest) -> Response:
         import aiohttp
 
-        from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
-        from holdfast.connection.error_responses import response_from_http
+        from holdfast.stores.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
+        from holdfast.stores.connection.error_responses import response_from_http
 
         url, sent_at, status = endpoint + wire.API_PREFIX + request.path, self._clock.now(), 0
         try:

@@ -18,7 +18,7 @@ from holdfast.runtime.clock import BootClock
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
 
 FRESH_SECONDS: Final = 0.4
 """How long an answer counts as current: the shortest election timeout by default."""

@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.errors import HoldfastError, Unreachable
-from holdfast.health.cluster_poll import (
+from holdfast.monitoring.health.cluster_poll import (
     ClusterPoll,
     collect_reports,
     find_live_members,
     find_members,
 )
-from holdfast.health.mixed_clusters import are_of_different_clusters
-from holdfast.health.stalled_nodes import find_stalls
+from holdfast.monitoring.health.mixed_clusters import are_of_different_clusters
+from holdfast.monitoring.health.stalled_nodes import find_stalls
 from holdfast.protocol.cluster.stalls import parse_stall
 from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:
     import ssl
 
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
 
 POLLS_MAX: Final = 30
 """The most polls for finding all members. A proxy that chooses at random hides one of five nodes in 0.6 % of cases."""

@@ -20,15 +20,15 @@ from holdfast.cli import exit_codes
 from holdfast.cli.cluster.fresh_answers import ask_for_fresh_answers
 from holdfast.cli.connection import connect_cluster
 from holdfast.cli.output import create_console, create_table, print_error, print_json, print_line
-from holdfast.health import denials
-from holdfast.health.cluster_poll import (
+from holdfast.monitoring.health import denials
+from holdfast.monitoring.health.cluster_poll import (
     collect_reports,
     describe_doubt_about_leader,
     find_reported_seal,
     has_leader,
 )
-from holdfast.health.doubts import count_reported_doubts, format_counts
-from holdfast.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
+from holdfast.monitoring.health.doubts import count_reported_doubts, format_counts
+from holdfast.monitoring.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
 from holdfast.protocol.cluster.node_report import LockCountsView
 from holdfast.results.reports import view_of
 

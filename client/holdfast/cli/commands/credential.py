@@ -10,9 +10,9 @@ import click
 from holdfast.cli import exit_codes
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json
-from holdfast.connection.credentials import BEARER_BYTES_MAX, parse_bearer_token
 from holdfast.protocol.bearer import BEARER_PREFIX, RANDOM_BYTES, hash_token
-from holdfast.text.placeholders import is_placeholder
+from holdfast.runtime.text.placeholders import is_placeholder
+from holdfast.stores.connection.credentials import BEARER_BYTES_MAX, parse_bearer_token
 
 
 @click.group(short_help="Generate and hash bearer tokens.")

@@ -29,17 +29,17 @@ from holdfast.cli.layout import print_advice, print_wrapped
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json
 from holdfast.cli.records import periods
-from holdfast.health import diagnosis, doubts, grant_pause, reconcilers, seal
-from holdfast.health.cluster_poll import (
+from holdfast.monitoring.health import diagnosis, doubts, grant_pause, reconcilers, seal
+from holdfast.monitoring.health.cluster_poll import (
     ClusterPoll,
     find_best_informed,
     find_connected_nodes,
     find_member_details,
     has_leader,
 )
-from holdfast.health.finding import Finding, Severity
-from holdfast.health.mixed_clusters import find_mixed_clusters
-from holdfast.health.stalled_nodes import explain_stalls
+from holdfast.monitoring.health.finding import Finding, Severity
+from holdfast.monitoring.health.mixed_clusters import find_mixed_clusters
+from holdfast.monitoring.health.stalled_nodes import explain_stalls
 from holdfast.protocol.cluster.advice import advise_on_wrong_http_address
 from holdfast.protocol.cluster.node_report import ReconcilerSummary
 from holdfast.results.locks import GrantPause

@@ -17,7 +17,7 @@ from holdfast.errors import HoldfastError, Unsuitable
 from holdfast.fencing import Stale
 
 if TYPE_CHECKING:
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
     from holdfast.results.closed import Forced
 
 TOKENS_SHOWN_MAX: Final = 5

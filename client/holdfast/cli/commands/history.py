@@ -82,7 +82,7 @@ def show_key_history(
 async def _print_history(
     endpoints: str, key: str, since: datetime | None, until: datetime | None, as_json: bool
 ) -> None:
-    from holdfast.locking.cluster_calls import (
+    from holdfast.locks.acquiring.cluster_calls import (
         HISTORY_PAGE_SIZE,  # `--help` loads no network library
     )
 

@@ -12,7 +12,7 @@ from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
 from holdfast.cli.run import lock_runner
-from holdfast.options import LockKeywords
+from holdfast.locks.options import LockKeywords
 
 
 @click.command(

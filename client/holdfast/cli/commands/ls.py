@@ -17,7 +17,7 @@ from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import create_console, create_table, print_json, print_notice
 from holdfast.cli.prefix_hint import print_hint_if_pattern
 from holdfast.runtime.durations import format_duration
-from holdfast.text.escaping import escape_unprintable
+from holdfast.runtime.text.escaping import escape_unprintable
 
 HOLDERS_SHOWN_MAX: Final = 5
 """The most holders of one key that get a row in a terminal."""

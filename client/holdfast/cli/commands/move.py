@@ -20,7 +20,7 @@ from holdfast.cli.options import json_option, operator_option, wait_option
 from holdfast.cli.output import print_error, print_json, print_line
 from holdfast.cli.records import periods
 from holdfast.cli.records.record_transfer import advise_on_incarnation, find_restore_incarnation
-from holdfast.health.denials import classify_denial
+from holdfast.monitoring.health.denials import classify_denial
 from holdfast.runtime.durations import format_duration
 
 TWO_CLUSTERS_ADVICE: Final = (

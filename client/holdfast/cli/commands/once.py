@@ -15,7 +15,7 @@ from holdfast.cli.arguments import DurationType
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
 from holdfast.cli.run import lock_runner, once_runner
-from holdfast.keys.key_validation import invalid_key_reason, quote_key
+from holdfast.protocol.key_validation import invalid_key_reason, quote_key
 
 _ALWAYS_SUCCEEDS: Final = re.compile(r"\s*((/usr)?(/bin/)?true|:|exit(\s+0)?)[\s;]*")
 """A shell line that exits with 0 without looking at anything."""

@@ -241,7 +241,8 @@ class _Reconciler:
         await run_turn_in_task(turn, self._clock)
 
     def _run_blocking_turn(self, turn: Turn) -> None:
-        from holdfast.blocking.flows import run_flow  # `--help` must not load the network libraries
+        # `--help` must not load the network libraries.
+        from holdfast.api.blocking.flows import run_flow
 
         if self._django is not None and self._start_cleanup():
             self._django.close_old_connections()

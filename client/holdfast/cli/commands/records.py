@@ -51,11 +51,11 @@ from holdfast.cli.records.record_transfer import (
     import_blocks,
     read_pages,
 )
-from holdfast.portable import IMPORT_CONFLICTS, ImportOutcome, PortableRecord
 from holdfast.runtime.durations import format_duration
 from holdfast.runtime.wall_clock import utc_now
 from holdfast.runtime.whole_file import create_whole_file
 from holdfast.stores.address import mask_passwords
+from holdfast.table.portable import IMPORT_CONFLICTS, ImportOutcome, PortableRecord
 
 CONFLICTS_SHOWN_MAX: Final = 20
 

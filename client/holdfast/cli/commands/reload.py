@@ -13,7 +13,7 @@ from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line
-from holdfast.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
+from holdfast.monitoring.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ConfigReloadedView

@@ -28,9 +28,9 @@ from holdfast.cli.output import (
     print_warning,
 )
 from holdfast.payments.description import describe_payment, summarize_payment
+from holdfast.runtime.text.spelling import strip_invisible
 from holdfast.table.operations import Resolve
 from holdfast.table.rules.validation import check_operator_request
-from holdfast.text.spelling import strip_invisible
 
 
 class TokenType(click.IntRange):

@@ -32,16 +32,16 @@ from holdfast.cli.output import (
     print_line,
     print_warning,
 )
-from holdfast.health import denials, doubts, grant_pause, seal
-from holdfast.health.availability import EMPTY_NODES_ADVICE
-from holdfast.health.cluster_poll import (
+from holdfast.monitoring.health import denials, doubts, grant_pause, seal
+from holdfast.monitoring.health.availability import EMPTY_NODES_ADVICE
+from holdfast.monitoring.health.cluster_poll import (
     ClusterPoll,
     collect_reports,
     describe_doubt_about_leader,
     has_quorum,
 )
-from holdfast.health.finding import Finding
-from holdfast.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
+from holdfast.monitoring.health.finding import Finding
+from holdfast.monitoring.health.mixed_clusters import find_mixed_clusters, format_mixed_clusters
 from holdfast.stores.address import parse_store_address
 
 

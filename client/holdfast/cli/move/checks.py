@@ -9,7 +9,7 @@ from holdfast.cli.formatting import format_count
 from holdfast.cli.move.moving_store import MovingStore
 from holdfast.cli.move.stages import MoveRefused
 from holdfast.cli.output import Progress
-from holdfast.portable import HIGH_FLOOR_ADVICE, PortableRecord
+from holdfast.table.portable import HIGH_FLOOR_ADVICE, PortableRecord
 from holdfast.table.rules.validation import check_portable_record
 
 

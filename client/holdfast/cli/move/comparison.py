@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from holdfast.portable import PortableRecord
+from holdfast.table.portable import PortableRecord
 
 
 class Pair(NamedTuple):

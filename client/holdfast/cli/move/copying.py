@@ -18,7 +18,7 @@ from holdfast.cli.move.moving_store import KEYS_SHOWN_MAX, MovingStore
 from holdfast.cli.output import Progress
 from holdfast.cli.records.record_file import Block, measure_record
 from holdfast.cli.records.record_transfer import import_blocks
-from holdfast.portable import RECORDS_PER_IMPORT_MAX, MoveState, PortableRecord
+from holdfast.table.portable import RECORDS_PER_IMPORT_MAX, MoveState, PortableRecord
 
 EXPIRING_MS: Final = 60_000
 """The retention below which a result may expire between the reads of the two stores. Its absence is then no fault."""

@@ -9,10 +9,10 @@ from holdfast.cli.formatting import format_count
 from holdfast.cli.move.moving_store import MovingStore
 from holdfast.cli.move.stages import MoveRefused
 from holdfast.cli.output import Progress
-from holdfast.portable import MoveState
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.durations import format_duration
 from holdfast.stores.pauses import PAUSE_MS_MAX
+from holdfast.table.portable import MoveState
 from holdfast.wire import MS_PER_SECOND
 
 POLL_SECONDS: Final = 0.1

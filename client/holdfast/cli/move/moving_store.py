@@ -10,9 +10,9 @@ import holdfast
 from holdfast.cli.formatting import describe_holders, format_owner
 from holdfast.cli.move.stages import MoveRefused, Side
 from holdfast.cli.records.record_transfer import RequestPool, read_pages
-from holdfast.portable import MoveState, PortableRecord, describe_seal
 from holdfast.results.reports import view_of
 from holdfast.runtime.durations import format_duration
+from holdfast.table.portable import MoveState, PortableRecord, describe_seal
 
 KEYS_SHOWN_MAX: Final = 10
 _PROBE: Final = MoveState("probe", "called_off", "none", "none")

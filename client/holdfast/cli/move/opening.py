@@ -10,10 +10,10 @@ from holdfast.cli import connection, exit_codes
 from holdfast.cli.move.moving_store import MovingStore
 from holdfast.cli.output import fail
 from holdfast.cli.records.record_transfer import CLUSTER_BATCHES_IN_FLIGHT, RequestPool
-from holdfast.connection.credentials import Credentials
-from holdfast.connection.endpoints import parse_endpoints
-from holdfast.portable import MOVE_ADDRESS_BYTES_MAX
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.connection.credentials import Credentials
+from holdfast.stores.connection.endpoints import parse_endpoints
+from holdfast.table.portable import MOVE_ADDRESS_BYTES_MAX
 
 
 @contextlib.contextmanager

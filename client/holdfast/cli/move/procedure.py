@@ -16,8 +16,8 @@ from holdfast.cli.move.inheritance import inherit_periods
 from holdfast.cli.move.moving_store import Holds, MovingStore
 from holdfast.cli.move.stages import MoveRefused
 from holdfast.cli.output import print_notice
-from holdfast.portable import MoveState
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.table.portable import MoveState
 
 PASSES_MAX: Final = 4
 """A copy and a verification, and both once more after a failover of either store."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from holdfast.portable import MoveState
+from holdfast.table.portable import MoveState
 
 
 class MoveRefused(Exception):

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 import holdfast
-from holdfast.health.finding import Finding
+from holdfast.monitoring.health.finding import Finding
 from holdfast.runtime.durations import format_duration
 from holdfast.wire import (
     CLUSTER_REPLACED_DETAIL,

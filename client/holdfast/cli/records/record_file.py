@@ -25,9 +25,9 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from holdfast import wire
-from holdfast.portable import HIGH_FLOOR_ADVICE, Count, PortableRecord
+from holdfast.runtime.text.small_files import UnreadableFile, require_utf8
+from holdfast.table.portable import HIGH_FLOOR_ADVICE, Count, PortableRecord
 from holdfast.table.rules.validation import check_portable_record
-from holdfast.text.small_files import UnreadableFile, require_utf8
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

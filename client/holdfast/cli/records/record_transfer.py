@@ -16,8 +16,8 @@ import holdfast
 from holdfast import wire
 from holdfast.cli.output import print_warning
 from holdfast.cli.records.record_file import Block
-from holdfast.portable import RECORDS_PER_IMPORT_MAX, RECORDS_PER_PAGE_MAX, PortableRecord
 from holdfast.table.limits.definitions import INCARNATION_BITS
+from holdfast.table.portable import RECORDS_PER_IMPORT_MAX, RECORDS_PER_PAGE_MAX, PortableRecord
 
 BATCH_BYTES_MAX: Final = wire.BODY_BYTES_MAX - 4 * 1024
 """The size of a batch as JSON, which leaves room for the longest prefix and operator."""

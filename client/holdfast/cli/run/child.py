@@ -25,8 +25,8 @@ from holdfast.cli.run.subreaper import Subreaper
 from holdfast.cli.run.terminal import KEYBOARD_SIGNALS, Terminal
 from holdfast.cli.run.waiting import wait_until_ended, wait_until_only
 from holdfast.cli.run.witness import Witness, list_programs
+from holdfast.locks.sessions.lease import Lease
 from holdfast.runtime.signals import signals_to_handle
-from holdfast.sessions.lease import Lease
 
 FORWARDED_SIGNALS: Final = (
     signal.SIGINT,

@@ -32,9 +32,9 @@ from typing import Final, Self
 from holdfast.cli.output import print_warning
 from holdfast.cli.run.descendants import Descendants
 from holdfast.cli.run.process_group import describe_forbidden, is_witness, list_running, read_status
+from holdfast.locks.sessions.lease import RISK_FRACTION, Lease
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.clock import BootClock
-from holdfast.sessions.lease import RISK_FRACTION, Lease
 
 RENEWAL_POLL_SECONDS: Final = 0.01
 """The time between two looks at a lease whose renewal is due. It is 1 % of the shortest TTL."""

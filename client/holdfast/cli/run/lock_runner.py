@@ -31,13 +31,13 @@ from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run.child import SignalRelay, run_child
 from holdfast.cli.run.environment import read_caller_environment
 from holdfast.cli.run.group_stopper import RENEWAL_POLL_SECONDS
-from holdfast.grant import hold_of
-from holdfast.options import LockKeywords
+from holdfast.locks.grant import hold_of
+from holdfast.locks.options import LockKeywords
 from holdfast.results.refusals import describe_doubt
 from holdfast.runtime.boot_clock import boot_seconds
 
 if TYPE_CHECKING:
-    from holdfast.sessions.session import Session
+    from holdfast.locks.sessions.session import Session
 
 TTL_SECONDS_DEFAULT: Final = 10.0
 GRACE_SECONDS_DEFAULT: Final = 5.0

@@ -21,8 +21,8 @@ from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run import lock_runner
 from holdfast.cli.run.child import SignalRelay
 from holdfast.cli.run.scripts import SHELL
-from holdfast.grant import hold_of
-from holdfast.locking.flows import run_flow
+from holdfast.locks.acquiring.flows import run_flow
+from holdfast.locks.grant import hold_of
 from holdfast.once import OnceFunction, OnceKeywords
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.results.refusals import describe_doubt

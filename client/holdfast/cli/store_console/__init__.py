@@ -1,6 +1,7 @@
 """The web console of a SQL or Redis store, which `holdfast ui` serves from its own process. Begin with `routes.py`.
 
-The page is that of a cluster (`holdfast.console`). This package answers the few calls of a node's API that the page needs.
+The page is that of a cluster (`holdfast.monitoring.console`). This package answers the few calls of a node's API that the
+page needs.
 
 Invariants:
 * The process has all the rights of the store's address. So it listens only on loopback, and every call needs a token (`access.py`).

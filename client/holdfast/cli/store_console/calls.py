@@ -15,7 +15,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.cli.store_console.naming import name_store
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.problems import Problem
@@ -24,16 +23,17 @@ from holdfast.results.parsing import parse_pause
 from holdfast.stores.address import create_store_transport
 from holdfast.stores.base import Refusal
 from holdfast.stores.capabilities import SQL_STORES
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping
 
     from holdfast.cli.store_console.existence import ExistenceCheck
-    from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
     from holdfast.results.locks import GrantPause
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.connection.transport import Response
     from holdfast.stores.store_address import StoreAddress
 
 CALL_SECONDS: Final = 5.0

@@ -10,15 +10,15 @@ from aiohttp import hdrs, web
 from holdfast.cli.store_console.access import refuse_other_sites
 from holdfast.cli.store_console.calls import StoreUnavailable
 from holdfast.cli.store_console.overviews import Chain, Overview, Ranking
-from holdfast.connection.transport import NoResponse
-from holdfast.console import ConsoleHandlers
+from holdfast.monitoring.console import ConsoleHandlers
 from holdfast.payments.description import add_payment, name_decision
-from holdfast.portable import describe_seal
 from holdfast.protocol import bodies, operations, views
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, ReadMoveBody, StatusBody
 from holdfast.runtime.logs import log
-from holdfast.text.spelling import strip_invisible
+from holdfast.runtime.text.spelling import strip_invisible
+from holdfast.stores.connection.transport import NoResponse
+from holdfast.table.portable import describe_seal
 from holdfast.wire import API_PREFIX, LIST_LIMIT_MAX, MS_PER_SECOND, Code
 
 if TYPE_CHECKING:

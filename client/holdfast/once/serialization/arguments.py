@@ -19,7 +19,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from holdfast.keys.key_templates import ConvertedArgument, KeyTemplates
+from holdfast.locks.keys.key_templates import ConvertedArgument, KeyTemplates
 from holdfast.once.serialization.annotations import evaluate_function_hint
 from holdfast.once.serialization.digest import NOT_RENAMED, check_renamed, data_parameter_names
 from holdfast.once.serialization.record_classes import field_values_by_name, record_field_names

@@ -20,8 +20,8 @@ from types import MappingProxyType
 from typing import Any, Final
 from uuid import UUID
 
-from holdfast.keys.key_paths import read_path
-from holdfast.keys.key_templates import ConvertedArgument
+from holdfast.locks.keys.key_paths import read_path
+from holdfast.locks.keys.key_templates import ConvertedArgument
 from holdfast.once.serialization.record_classes import field_values_by_name
 from holdfast.once.serialization.web_forms import read_several_values, with_all_values
 from holdfast.runtime.functions import signature_of

@@ -13,13 +13,13 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING
 
-from holdfast.connection.transport import NotSent
 from holdfast.protocol.calls import problem_for_outcome
 from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.runtime.wall_clock import wall_time_ms
 from holdfast.stores.base import session_ref
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.memory.counter_file import CounterFile
 from holdfast.stores.memory.node import MemoryNode

@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast import wire
-from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed, NoLongerKept, Unsuitable
 from holdfast.protocol import bodies, operations, record_calls, views
 from holdfast.protocol.calls import (
@@ -48,6 +46,8 @@ from holdfast.protocol.views import RecordPageView
 from holdfast.results.history import parse_event_record
 from holdfast.runtime.session_ids import new_session_id
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
+from holdfast.stores.connection.error_responses import error_from_response
+from holdfast.stores.connection.transport import NoResponse, Response
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire, Wakeup
 from holdfast.stores.transport import (
     ResponseBody,

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 from redis.exceptions import NoScriptError, RedisError, ResponseError
 
-from holdfast.connection.transport import NotSent
 from holdfast.errors import ClientClosed
 from holdfast.runtime.background import BackgroundTasks, raise_if_cancelled
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.redis.connections import CommandRejected, classify_script_error
 
 if TYPE_CHECKING:

@@ -20,9 +20,9 @@ from redis.asyncio import ConnectionPool
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
-from holdfast.connection.transport import NotSent
 from holdfast.runtime.late_threads import connect_with_lookup
 from holdfast.stores.base import Refusal
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.redis.functions import PREFIX
 from holdfast.wire import Code
 

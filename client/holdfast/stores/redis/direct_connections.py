@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, Final
 from redis.connection import Connection, parse_url
 from redis.exceptions import NoScriptError, RedisError
 
-from holdfast.connection.transport import NotSent
 from holdfast.runtime import forks
 from holdfast.runtime.functions import package_of
 from holdfast.runtime.logs import log
 from holdfast.runtime.signals import is_from_signal_handler
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.redis.connections import classify_script_error, default_settings, pack_command
 
 if TYPE_CHECKING:

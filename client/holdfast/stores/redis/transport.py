@@ -11,11 +11,11 @@ from holdfast.runtime.private_loop import PrivateLoop, needs_private_loop, note_
 from holdfast.stores.transport import StoreTransport
 
 if TYPE_CHECKING:
-    from holdfast.connection.transport import FailedTry, Response
     from holdfast.protocol.requests import Request
     from holdfast.protocol.stream_entries import Entry
     from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.connection.transport import FailedTry, Response
     from holdfast.stores.redis.store import RedisStore
 
 

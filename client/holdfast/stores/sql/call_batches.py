@@ -24,11 +24,11 @@ from functools import partial
 from itertools import batched
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from holdfast.connection.transport import NotSent
 from holdfast.errors import Unsuitable
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.threads import deliver_outcomes, wait_for_reply
 from holdfast.stores.base import Refusal
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.sql.dialect.fast_path import Freed
 from holdfast.stores.waiting import wake_polling_waiters
 from holdfast.table.outcomes import Granted

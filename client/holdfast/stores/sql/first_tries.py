@@ -13,7 +13,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.call_batches import CallBatcher
 from holdfast.stores.sql.calls import acquires, endings
 from holdfast.stores.sql.runner.batches import run_batch

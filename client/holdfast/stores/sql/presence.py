@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import sqlalchemy as sa
 
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.dialect import DIALECTS
 from holdfast.stores.sql.dialect.base import LOCK_SECONDS
 from holdfast.stores.sql.losses import witnesses

@@ -17,7 +17,6 @@ import itertools
 from functools import partial
 from typing import TYPE_CHECKING, Final, get_args
 
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.protocol import bodies, views
 from holdfast.protocol.operations import parse_closed_keys_request
 from holdfast.protocol.record_calls import parse_records_request
@@ -25,6 +24,7 @@ from holdfast.protocol.requests import ReadMoveBody, Request, SessionAgesBody
 from holdfast.runtime.logs import log
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.pauses import Paused, RunningPause
 from holdfast.stores.reclaiming import Reclaim, StoreRenewal
@@ -76,13 +76,13 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-    from holdfast.portable import MoveState
     from holdfast.protocol.claims import Claims, ListClaimsBody
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Granted
+    from holdfast.table.portable import MoveState
 
 
 MARKING_WAIT_SECONDS: Final = 0.5

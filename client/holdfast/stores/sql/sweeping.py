@@ -22,11 +22,11 @@ import msgspec
 from sqlalchemy import select, update
 from sqlalchemy.exc import SQLAlchemyError
 
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.runtime.background import start_task
 from holdfast.runtime.logs import log
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.calls import obsolete_rows
 from holdfast.stores.sql.calls.obsolete_rows import Batch
 from holdfast.stores.sql.calls.reads import read_clock_ms

@@ -44,8 +44,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
-from holdfast import portable
-from holdfast.table import operations
+from holdfast.table import operations, portable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -21,7 +21,6 @@ import msgpack
 import msgspec
 from msgspec.structs import astuple
 
-from holdfast.portable import MoveState
 from holdfast.table import entities, outcomes
 from holdfast.table.event_log import SealedEventBlock
 from holdfast.table.formats.codec import decode_lock_options, encode_lock_options
@@ -42,6 +41,7 @@ from holdfast.table.limits import quotas
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.limits.limit_rules import build_set_limits, read_new_limits
 from holdfast.table.operations import DEFAULT_TERMS, Origin, RedisKind, SetLimits, Terms
+from holdfast.table.portable import MoveState
 from holdfast.table.redis import redis_rules
 from holdfast.table.redis.redis_keys import share_number, share_text
 from holdfast.table.refused_acquires import decode_refusal, encode_refusal

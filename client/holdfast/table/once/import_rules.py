@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast import wire
-from holdfast.portable import PortableRecord
 from holdfast.table.checkpoints import drop_checkpoint
 from holdfast.table.containers.steps import Steps, run_first_steps
 from holdfast.table.entities import Closure, Hold
@@ -20,6 +19,7 @@ from holdfast.table.once.portable_records import ImportDecision
 from holdfast.table.operations import ImportRecords, Origin, SetVerification
 from holdfast.table.outcomes import Imported, Refused, VerificationChanged
 from holdfast.table.overdue import read_occupant
+from holdfast.table.portable import PortableRecord
 from holdfast.table.queries.key_index import Candidates
 from holdfast.table.queries.scanning import KeyFilter
 from holdfast.table.rules.refusals import check_move_admits_import, limit_reached, tokens_exhausted

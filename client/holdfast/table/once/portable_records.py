@@ -13,11 +13,11 @@ from typing import Final, NamedTuple, cast
 from msgspec.structs import replace
 
 from holdfast import wire
-from holdfast.portable import ImportOutcome, PortableDoubt, PortableRecord
 from holdfast.table.entities import Closure, DoubtDetails, Hold
 from holdfast.table.once import doubts
 from holdfast.table.once.closed_views import build_doubt_view
 from holdfast.table.once.moment import Moment
+from holdfast.table.portable import ImportOutcome, PortableDoubt, PortableRecord
 
 CHANGES: Final[frozenset[ImportOutcome]] = frozenset({"added", "updated"})
 """The outcomes of an import that change more than the age of a doubt."""

@@ -6,9 +6,9 @@ level.
 
 from __future__ import annotations
 
-from holdfast.portable import MoveState, describe_seal
 from holdfast.table.limits.definitions import INCARNATION_TOKENS_MAX
 from holdfast.table.outcomes import ClosedView, DeadlockEdge, Ended, Holder, Refused
+from holdfast.table.portable import MoveState, describe_seal
 from holdfast.wire import SEALED_FIELD, Code
 
 

@@ -10,14 +10,6 @@ import re
 from typing import Final
 
 from holdfast import wire
-from holdfast.portable import (
-    MOVE_ADDRESS_BYTES_MAX,
-    MOVE_ID_PATTERN,
-    RECORDS_PER_IMPORT_MAX,
-    MoveState,
-    PortableDoubt,
-    PortableRecord,
-)
 from holdfast.table import operations
 from holdfast.table.limits.definitions import (
     KEY_CHARS_WITHIN_BYTE_LIMIT,
@@ -26,6 +18,14 @@ from holdfast.table.limits.definitions import (
 )
 from holdfast.table.operations import DEFAULT_TERMS, Acquire, Terms
 from holdfast.table.outcomes import Refused
+from holdfast.table.portable import (
+    MOVE_ADDRESS_BYTES_MAX,
+    MOVE_ID_PATTERN,
+    RECORDS_PER_IMPORT_MAX,
+    MoveState,
+    PortableDoubt,
+    PortableRecord,
+)
 from holdfast.table.redis import redis_keys
 from holdfast.table.rules.refusals import bad_request
 

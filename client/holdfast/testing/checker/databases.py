@@ -11,8 +11,8 @@ import inspect
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.locks.transactions.frameworks import load_frameworks
 from holdfast.runtime.functions import package_of
-from holdfast.transactions.frameworks import load_frameworks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -64,7 +64,7 @@ class Databases:
     def end_transactions(self, *, commits: bool) -> Iterator[object]:
         """Commit or roll back the transactions begun since the last call. Yield the results, which may have to be awaited."""
         if orm := load_frameworks().sqlalchemy:
-            from holdfast.transactions.sqlalchemy.tracking import list_own_sessions
+            from holdfast.locks.transactions.sqlalchemy.tracking import list_own_sessions
 
             orm.start_watching()  # also for a handler with `transaction=False`
             for each in list_own_sessions():

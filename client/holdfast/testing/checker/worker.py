@@ -15,10 +15,10 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, Literal
 from unittest import mock
 
-from holdfast.blocking import flows as blocking_flows
+from holdfast.api.blocking import flows as blocking_flows
 from holdfast.errors import ClientClosed
-from holdfast.grant import running_grant
-from holdfast.locking import flows
+from holdfast.locks.acquiring import flows
+from holdfast.locks.grant import running_grant
 from holdfast.once.function import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, OnceFunction, unwrap_once
 from holdfast.payments.function import PaymentFunction
 from holdfast.runtime.functions import signature_of
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from contextlib import ExitStack
 
+    from holdfast.locks.transactions.handlers import HandlerWatch
+    from holdfast.locks.transactions.sqlalchemy.selection import Selection
     from holdfast.testing.checker.delivery import Delivery, Role
-    from holdfast.transactions.handlers import HandlerWatch
-    from holdfast.transactions.sqlalchemy.selection import Selection
 
 type Action = Literal["call", "settle", "reconcile"]
 type Arguments = tuple[tuple[Any, ...], dict[str, Any]]

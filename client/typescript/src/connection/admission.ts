@@ -19,7 +19,7 @@
 // * Only the cluster refuses a lock. A wait that ends in the client makes a last ask.
 // * A queued call fails only where its request would have failed too: on an abort, in an outage, or without a session.
 //
-// Differences from the Python client (client/holdfast/connection/admission.py):
+// Differences from the Python client (client/holdfast/stores/connection/admission.py):
 //
 //                          here                                          in Python
 //     a line               is for one list of keys, in the given order   is for one key, and a waiter joins several

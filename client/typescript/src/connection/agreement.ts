@@ -8,7 +8,7 @@
 // An endpoint that does not answer is no evidence, and stays *unconfirmed*. It is asked again after a later renewal, and a session
 // that opens there must be at the cluster that the client has used so far.
 //
-// The rules follow the Python client (client/holdfast/sessions/endpoint_check.py).
+// The rules follow the Python client (client/holdfast/locks/sessions/endpoint_check.py).
 
 import { Unsuitable } from "../errors.js";
 import type * as wire from "../wire.js";

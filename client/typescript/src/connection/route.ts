@@ -10,7 +10,7 @@
 //
 // No call relies on a move. The client first *checks* the node in the background, which also leaves a connection there.
 //
-// Invariants, which follow the Python client (client/holdfast/connection/):
+// Invariants, which follow the Python client (client/holdfast/stores/connection/):
 // * Only a configured endpoint is asked, because it gets the client's credential. So a client of a proxy stays with the proxy.
 // * No hint leads from TLS to plaintext.
 // * A node that has just failed, or has not passed a check, is left alone for `PAUSE_MS`.

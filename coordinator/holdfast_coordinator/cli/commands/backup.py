@@ -24,9 +24,9 @@ from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_verified, print_warning
-from holdfast.connection.transport import NotSent
 from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE
 from holdfast.runtime.wall_clock import utc_now
+from holdfast.stores.connection.transport import NotSent
 from holdfast.wire import Code
 from holdfast_coordinator.cli.backup_folder import lock_backup_folder
 from holdfast_coordinator.cli.backup_pipe import DeliveryError, deliver_backup

@@ -36,7 +36,7 @@ from holdfast.protocol.cluster.administration import (
     LimitsChangedView,
 )
 from holdfast.protocol.decoding import RawItems, decode_response
-from holdfast.text.escaping import escape_unprintable
+from holdfast.runtime.text.escaping import escape_unprintable
 from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
 
 _INTEGER: Final = re.compile(r"-?[0-9](?:_?[0-9]){0,18}")

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
-from holdfast.health.availability import EMPTY_NODES_ADVICE
-from holdfast.health.cluster_poll import ClusterPoll
-from holdfast.health.diagnosis import diagnose
-from holdfast.health.finding import Finding
+from holdfast.monitoring.health.availability import EMPTY_NODES_ADVICE
+from holdfast.monitoring.health.cluster_poll import ClusterPoll
+from holdfast.monitoring.health.diagnosis import diagnose
+from holdfast.monitoring.health.finding import Finding
 from holdfast.protocol import bodies, operations, queries
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.results.reports import parse_node_report

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast.protocol.cluster.node_report import CertificateReport, DiskSyncTimes
-from holdfast.text.certificate_dates import earliest_expiry_ms
+from holdfast.runtime.text.certificate_dates import earliest_expiry_ms
 from holdfast_coordinator.node.diagnostics.report import ProcessHealth
 from holdfast_coordinator.node.limits_keeper import find_outdated_limits
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import holdfast
 from holdfast import wire
-from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableRecord
+from holdfast.table.portable import RECORDS_PER_IMPORT_MAX, PortableRecord
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_jepsen.checker.moves import Seal
 from holdfast_jepsen.live.moves.plan import OLD_RECORDS

@@ -11,8 +11,8 @@ import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.base import session_ref
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.wire import Code
 from holdfast_jepsen.history import Operation
 from holdfast_jepsen.raw_calls import raw_call
@@ -23,7 +23,7 @@ from holdfast_jepsen.workload.recorder import describe_holder
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.connection.transport import Transport
+    from holdfast.stores.connection.transport import Transport
     from holdfast_jepsen.history import History
     from holdfast_jepsen.nemesis.schedule import Fault
 

@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 
 from holdfast import wire
-from holdfast.portable import MoveState
 from holdfast.table.event_log import EventRecord
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Origin, Terms
@@ -22,6 +21,7 @@ from holdfast.table.outcomes import (
     StoredCheckpoint,
     TableOutcome,
 )
+from holdfast.table.portable import MoveState
 from holdfast.wire import AttemptDetails
 from holdfast_jepsen.model.reference import attempts, doubts, periods
 from holdfast_jepsen.model.reference.records import (

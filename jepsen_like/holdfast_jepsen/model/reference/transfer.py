@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.portable import ImportOutcome, PortableDoubt, PortableRecord
 from holdfast.table.entities import VerificationPeriod
 from holdfast.table.outcomes import Imported
+from holdfast.table.portable import ImportOutcome, PortableDoubt, PortableRecord
 from holdfast_jepsen.model.reference import attempts, doubts, periods
 from holdfast_jepsen.model.reference.records import ModelClosure, ModelHoldEnd, refused
 

@@ -6,7 +6,6 @@ import unicodedata
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.portable import RECORDS_PER_IMPORT_MAX, MoveState, PortableDoubt, PortableRecord
 from holdfast.table.operations import (
     Acquire,
     Cancel,
@@ -25,6 +24,7 @@ from holdfast.table.operations import (
     SetVerification,
     Terms,
 )
+from holdfast.table.portable import RECORDS_PER_IMPORT_MAX, MoveState, PortableDoubt, PortableRecord
 
 if TYPE_CHECKING:
     from holdfast.table.limits.definitions import Limits

@@ -8,24 +8,24 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.blocking import driver
-from holdfast.connection import failures
-from holdfast.connection.admission import NEW, Admission
-from holdfast.connection.crowded_keys import CrowdedKeyBackoff
-from holdfast.connection.requester import FinalResponse, Requester
-from holdfast.locking import core
-from holdfast.locking.waiter import State, Waiter
-from holdfast.sessions import release, session
-from holdfast.sessions.known_cluster import KnownCluster
-from holdfast.sessions.pool import SessionPool
-from holdfast.sessions.request_ids import RequestIdAllocator
+from holdfast.api.blocking import driver
+from holdfast.locks.acquiring import core
+from holdfast.locks.acquiring.waiter import State, Waiter
+from holdfast.locks.sessions import release, session
+from holdfast.locks.sessions.known_cluster import KnownCluster
+from holdfast.locks.sessions.pool import SessionPool
+from holdfast.locks.sessions.request_ids import RequestIdAllocator
+from holdfast.stores.connection import failures
+from holdfast.stores.connection.admission import NEW, Admission
+from holdfast.stores.connection.crowded_keys import CrowdedKeyBackoff
+from holdfast.stores.connection.requester import FinalResponse, Requester
 from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.sim.checker.overload import CAPACITY
 from holdfast_jepsen.sim.reach.overload import OVERLOAD
 
 if TYPE_CHECKING:
-    from holdfast.connection.open_tries import OpenTries
-    from holdfast.connection.transport import Response
+    from holdfast.stores.connection.open_tries import OpenTries
+    from holdfast.stores.connection.transport import Response
 
 _end_wait = Waiter.end
 _send = SessionPool._send

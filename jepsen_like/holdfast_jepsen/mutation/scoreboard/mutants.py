@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from holdfast.connection.failures import RetryState
-from holdfast.sessions.lease_keeper import LeaseKeeper
+from holdfast.locks.sessions.lease_keeper import LeaseKeeper
+from holdfast.stores.connection.failures import RetryState
 from holdfast.table import table
 from holdfast.table.entities import Closure
 from holdfast.table.event_log import EventLog

@@ -9,17 +9,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from holdfast.grant import Grant
-from holdfast.locking.flows import Call
+from holdfast.locks.acquiring.flows import Call
+from holdfast.locks.grant import Grant
+from holdfast.locks.sessions.session import Session
+from holdfast.locks.transactions.frameworks import TransactionOption
 from holdfast.once import NOT_DONE, OnceFunction
 from holdfast.once.flow import OnceCall
 from holdfast.once.reconcile import KeyLookup
 from holdfast.once.scheduler import Scheduler
 from holdfast.once.serialization.digest import ArgumentHasher
-from holdfast.sessions.session import Session
 from holdfast.table import incarnations
 from holdfast.table.once import doubts, verification
-from holdfast.transactions.frameworks import TransactionOption
 from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.workload.once import ONCE, UNVERIFIED, WITH_OPERATOR
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.hedging import HedgePolicy
+from holdfast.stores.connection.endpoints import Endpoints
+from holdfast.stores.connection.hedging import HedgePolicy
 from holdfast_coordinator.node.leader_loss import LeaderLoss
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.replication import Replication

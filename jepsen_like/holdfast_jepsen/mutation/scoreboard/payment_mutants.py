@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.locking.flows import Complete
+from holdfast.locks.acquiring.flows import Complete
 from holdfast.once.flow import OnceCall
 from holdfast.payments import flow as payment_flow
 from holdfast.payments.flow import PaymentCall
@@ -24,7 +24,7 @@ from holdfast_jepsen.workload.once import PAYMENT
 from holdfast_jepsen.workload.once.handlers import HandlerError
 
 if TYPE_CHECKING:
-    from holdfast.locking.flows import Flow
+    from holdfast.locks.acquiring.flows import Flow
     from holdfast.payments.outcomes import Outcome
     from holdfast.payments.progress import Decision
 

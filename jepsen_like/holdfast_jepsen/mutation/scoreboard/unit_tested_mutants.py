@@ -13,7 +13,7 @@ import contextlib
 from typing import Any
 
 from holdfast.errors import NotAcquired
-from holdfast.lock import Lock
+from holdfast.locks.lock import Lock
 from holdfast.stores.sql.calls import loss_checks
 from holdfast.stores.sql.losses.markers import Loss
 from holdfast.stores.sql.mysql import signs as mysql_signs

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from holdfast.connection import silence
+from holdfast.stores.connection import silence
 from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 from holdfast_jepsen.sim.reach.progress import CUT_OFF_WATCHES

@@ -30,8 +30,8 @@ from functools import partial
 from itertools import combinations
 from typing import TYPE_CHECKING, Final
 
-from holdfast.connection.http import CONNECT_SECONDS_MAX
-from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS
+from holdfast.locks.settings import TIMEOUT_SECONDS, TTL_SECONDS
+from holdfast.stores.connection.http import CONNECT_SECONDS_MAX
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.units import MILLISECOND, SECOND
 

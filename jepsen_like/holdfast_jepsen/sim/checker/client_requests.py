@@ -24,8 +24,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.connection.transport import NotSent, Response
 from holdfast.errors import LimitReached, UnknownOutcome, Unreachable
+from holdfast.stores.connection.transport import NotSent, Response
 from holdfast.table import operations
 from holdfast.wire import MS_PER_SECOND, Code
 from holdfast_jepsen.sim.net.addresses import host_of
@@ -34,9 +34,9 @@ from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, COMPLETE, OPEN, R
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.client import AsyncClient
+    from holdfast.api.asynchronous import AsyncClient
+    from holdfast.locks.sessions.lease import Lease
     from holdfast.protocol.requests import Request
-    from holdfast.sessions.lease import Lease
     from holdfast_jepsen.workload.recorder import TryOutcome
 
 HEDGE_DELAY: Final = 0.35

@@ -23,7 +23,7 @@ from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, OPEN
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from holdfast.connection.transport import Response
+    from holdfast.stores.connection.transport import Response
     from holdfast_jepsen.sim.nodes import Nodes
 
 ENDED_CODES: Final = frozenset({"not_held", "session_expired", "no_such_session"})

@@ -18,8 +18,8 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import errors
-from holdfast.connection.admission import CROWDED_KEY_PERMITS, Admission, Capacity
-from holdfast.connection.gate import OLDEST_EVERY
+from holdfast.stores.connection.admission import CROWDED_KEY_PERMITS, Admission, Capacity
+from holdfast.stores.connection.gate import OLDEST_EVERY
 from holdfast.table import cleanup
 from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
 from holdfast_jepsen.workload.recorder import ACQUIRE, RELEASE

@@ -31,8 +31,8 @@ from itertools import count, starmap
 from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import HoldfastError, LimitReached
+from holdfast.locks.settings import TIMEOUT_SECONDS
 from holdfast.results.records import Restarted
-from holdfast.settings import TIMEOUT_SECONDS
 from holdfast_coordinator.raft.membership.configuration import is_majority
 from holdfast_jepsen.sim.checker.availability import NEVER, RECOVERY, TTL
 from holdfast_jepsen.sim.net.addresses import url_of
@@ -41,8 +41,8 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from holdfast.client import AsyncClient
-    from holdfast.watch import Watch
+    from holdfast.api.asynchronous import AsyncClient
+    from holdfast.locks.watch import Watch
     from holdfast_jepsen.sim.client import SimClient
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server

@@ -1,4 +1,4 @@
-"""Batches of calls that exceed a client's admission, each shaped so that one promise of `locking/waiter.py` decides its outcome.
+"""Batches of calls that exceed a client's admission, each shaped so that one promise of `acquiring/waiter.py` decides its outcome.
 
 In every batch, the requests in flight fit the capacity, only the store refuses, no wait ends early or late, and the client
 gets all its places back. Times are in seconds.
@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
 import holdfast
-from holdfast.connection import admission
-from holdfast.connection.gate import Gate
+from holdfast.stores.connection import admission
+from holdfast.stores.connection.gate import Gate
 from holdfast_jepsen.sim.library.store import LATENCY_SECONDS, TIMEOUT_SECONDS, TTL_SECONDS, Link
 from holdfast_jepsen.sim.table.pair import Mismatch, expect
 from holdfast_jepsen.workload.recorder import ACQUIRE, RELEASE

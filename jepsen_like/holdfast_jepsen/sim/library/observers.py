@@ -9,17 +9,17 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast_jepsen.sim.library.store import TIMEOUT_SECONDS, Link
 from holdfast_jepsen.sim.table.pair import Mismatch, expect
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from holdfast.connection.transport import EventFeed
-    from holdfast.election import Leader
+    from holdfast.locks.election import Leader
     from holdfast.results.records import Record
+    from holdfast.stores.connection.transport import EventFeed
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.library.store import Store
 

@@ -26,8 +26,8 @@ from holdfast_jepsen.sim.table.pair import expect
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
-    from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
+    from holdfast.stores.connection.transport import Response
     from holdfast_jepsen.rng import Rng
 
 KEY, LOCK_KEY = "jobs/1", "customer"

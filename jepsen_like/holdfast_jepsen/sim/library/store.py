@@ -9,9 +9,9 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 import holdfast
-from holdfast.connection.transport import NotSent
-from holdfast.sessions.known_cluster import KnownCluster
-from holdfast.settings import Ports, Settings
+from holdfast.locks.sessions.known_cluster import KnownCluster
+from holdfast.locks.settings import Ports, Settings
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast_jepsen.rng import Rng
@@ -25,8 +25,8 @@ from holdfast_jepsen.workload.recorder import ACQUIRE
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
+    from holdfast.stores.connection.transport import Response
 
 LATENCY_SECONDS: Final = 0.002
 TTL_SECONDS: Final = 30.0

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
 
 SESSION_ID_BYTES: Final = 16
-MODULES_WITH_SETS: Final = ("holdfast.connection.", "holdfast_coordinator.http.stream.")
+MODULES_WITH_SETS: Final = ("holdfast.stores.connection.", "holdfast_coordinator.http.stream.")
 """The packages that iterate over sets of their own objects."""
 
 

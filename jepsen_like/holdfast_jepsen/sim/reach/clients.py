@@ -9,22 +9,22 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.blocking import driver
-from holdfast.connection.failures import RetryState
-from holdfast.connection.hedger import Hedger
-from holdfast.connection.open_tries import OpenTries
-from holdfast.connection.requester import ACKNOWLEDGED, Requester
-from holdfast.connection.stream.stream_transport import StreamTransport
-from holdfast.connection.transport import UnansweredTry
+from holdfast.api.blocking import driver
+from holdfast.locks.sessions import cleanup
+from holdfast.locks.sessions.hold import ClientHold
+from holdfast.locks.sessions.lease_keeper import LeaseKeeper
+from holdfast.locks.sessions.session import Session
 from holdfast.once import OnceFunction, commits
 from holdfast.once.flow import OnceCall
 from holdfast.once.reconcile import KeyLookup
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.protocol import bodies
-from holdfast.sessions import cleanup
-from holdfast.sessions.hold import ClientHold
-from holdfast.sessions.lease_keeper import LeaseKeeper
-from holdfast.sessions.session import Session
+from holdfast.stores.connection.failures import RetryState
+from holdfast.stores.connection.hedger import Hedger
+from holdfast.stores.connection.open_tries import OpenTries
+from holdfast.stores.connection.requester import ACKNOWLEDGED, Requester
+from holdfast.stores.connection.stream.stream_transport import StreamTransport
+from holdfast.stores.connection.transport import UnansweredTry
 from holdfast.table.once import doubts, succession
 from holdfast.table.rules import holder_rules, lock_rules, repeats
 from holdfast.wire import Code

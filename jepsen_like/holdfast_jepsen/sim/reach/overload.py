@@ -6,11 +6,11 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from holdfast.connection.admission import FINISHING, NEW
-from holdfast.connection.crowded_keys import CrowdedKeyBackoff
-from holdfast.connection.gate import OLDEST_EVERY, Gate
-from holdfast.connection.retry import RepeatBudget
-from holdfast.locking.waiter import Waiter
+from holdfast.locks.acquiring.waiter import Waiter
+from holdfast.stores.connection.admission import FINISHING, NEW
+from holdfast.stores.connection.crowded_keys import CrowdedKeyBackoff
+from holdfast.stores.connection.gate import OLDEST_EVERY, Gate
+from holdfast.stores.connection.retry import RepeatBudget
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.checker.overload import CAPACITY, WAITERS_PER_KEY
 from holdfast_jepsen.sim.floods import check_floods

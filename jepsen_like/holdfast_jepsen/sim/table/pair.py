@@ -7,7 +7,6 @@ from itertools import islice
 from typing import get_args
 
 from holdfast import wire
-from holdfast.portable import PortableRecord
 from holdfast.table import refused_acquires
 from holdfast.table.entities import VerificationPeriod
 from holdfast.table.formats.codec import decode_entry
@@ -19,6 +18,7 @@ from holdfast.table.once import attempts, generations, verification
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.operations import Entry, OpenSession, Operation, Origin
 from holdfast.table.outcomes import ClosedBy, Completed, Granted, Imported, Refused, TableOutcome
+from holdfast.table.portable import PortableRecord
 from holdfast_jepsen.checker.reference_model import (
     apply_and_compare,
     compare_state,

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from holdfast import wire
-from holdfast.portable import MoveStage, MoveState, PortableDoubt, PortableRecord
 from holdfast.table.formats.levels import PAYMENTS_LEVEL
 from holdfast.table.operations import ChangeMove, ImportRecords, SetVerification
+from holdfast.table.portable import MoveStage, MoveState, PortableDoubt, PortableRecord
 from holdfast_jepsen.model.reference.transfer import TOKENS_PER_INCARNATION, export_records
 
 if TYPE_CHECKING:

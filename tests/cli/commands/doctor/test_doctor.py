@@ -16,8 +16,8 @@ import holdfast
 from holdfast.cli.app import command
 from holdfast.cli.cluster import status_watch
 from holdfast.cli.commands import doctor
-from holdfast.health.cluster_poll import ClusterPoll, has_quorum
-from holdfast.health.diagnosis import (
+from holdfast.monitoring.health.cluster_poll import ClusterPoll, has_quorum
+from holdfast.monitoring.health.diagnosis import (
     CLOCK_DRIFT_BAD,
     DAY_MS,
     Finding,

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 
 import holdfast
 from holdfast.cli.app import command
-from holdfast.health import doubts
-from holdfast.health.cluster_poll import ClusterPoll
+from holdfast.monitoring.health import doubts
+from holdfast.monitoring.health.cluster_poll import ClusterPoll
 from holdfast.protocol.cluster.node_report import Heartbeat, ReconcilerSummary
 from holdfast.results.reports import parse_node_report
 

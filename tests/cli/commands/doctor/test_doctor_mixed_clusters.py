@@ -6,9 +6,9 @@ import pytest
 
 from holdfast.cli.cluster import status_watch
 from holdfast.cli.cluster.proxied_poll import _merge_polls
-from holdfast.health.cluster_poll import ClusterPoll
-from holdfast.health.diagnosis import diagnose
-from holdfast.health.mixed_clusters import find_mixed_clusters
+from holdfast.monitoring.health.cluster_poll import ClusterPoll
+from holdfast.monitoring.health.diagnosis import diagnose
+from holdfast.monitoring.health.mixed_clusters import find_mixed_clusters
 
 from .test_doctor import NAMES, NOW_MS, look, report
 

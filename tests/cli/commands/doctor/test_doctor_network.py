@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.health.cluster_poll import ClusterPoll
+from holdfast.monitoring.health.cluster_poll import ClusterPoll
 from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE
 
 from .test_doctor import cut_off, report, wrong

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 import holdfast
-from holdfast.health.diagnosis import diagnose
+from holdfast.monitoring.health.diagnosis import diagnose
 
 from .test_doctor import NAMES, NOW_MS, cut_off, look, wrong
 

@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from holdfast.health.diagnosis import diagnose
-from holdfast.health.finding import Finding
-from holdfast.health.slow_disks import explain_slow_disks
+from holdfast.monitoring.health.diagnosis import diagnose
+from holdfast.monitoring.health.finding import Finding
+from holdfast.monitoring.health.slow_disks import explain_slow_disks
 from holdfast.protocol.cluster.node_report import TimingStatus
 
 from .test_doctor import NAMES, NOW_MS, look

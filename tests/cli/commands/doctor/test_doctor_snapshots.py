@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from holdfast.health.snapshot_backlog import check_snapshots
+from holdfast.monitoring.health.snapshot_backlog import check_snapshots
 from holdfast.protocol.cluster.node_report import BacklogStatus, ThrottleStatus
 
 from .test_doctor import NAMES, look

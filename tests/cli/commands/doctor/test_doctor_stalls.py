@@ -11,9 +11,9 @@ import pytest
 
 import holdfast
 from holdfast.cli.cluster.proxied_poll import DIRECT_POLLS, poll_all_members
-from holdfast.health.cluster_poll import ClusterPoll
-from holdfast.health.diagnosis import diagnose
-from holdfast.health.stalled_nodes import explain_stalls
+from holdfast.monitoring.health.cluster_poll import ClusterPoll
+from holdfast.monitoring.health.diagnosis import diagnose
+from holdfast.monitoring.health.stalled_nodes import explain_stalls
 from holdfast.protocol.cluster.stalls import Stall, StallCause, format_stall, parse_stall
 from holdfast_coordinator.stalls.responder import encode_http_refusal
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from holdfast._version import PREVIOUS_RELEASE, __version__
-from holdfast.health.cluster_poll import ClusterPoll
-from holdfast.health.versions import check_versions
+from holdfast.monitoring.health.cluster_poll import ClusterPoll
+from holdfast.monitoring.health.versions import check_versions
 from holdfast.results.reports import parse_node_report
 from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 

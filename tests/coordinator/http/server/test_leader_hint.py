@@ -8,13 +8,13 @@ import dataclasses
 
 import pytest
 
-from holdfast.connection import leader_endpoint
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.http import HttpTransport
-from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import RenewBody
 from holdfast.runtime.clock import BootClock
+from holdfast.stores.connection import leader_endpoint
+from holdfast.stores.connection.endpoints import Endpoints
+from holdfast.stores.connection.http import HttpTransport
+from holdfast.stores.connection.stream.stream_transport import StreamTransport
 from holdfast_coordinator.http.server import connections
 from kit.activity import make_busy
 from kit.waiting import until

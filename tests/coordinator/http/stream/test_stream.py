@@ -12,8 +12,8 @@ import msgpack
 import msgspec
 import pytest
 
-from holdfast.connection.stream import stream_frames
 from holdfast.protocol import stream_wire as numbers
+from holdfast.stores.connection.stream import stream_frames
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.outcomes import Withdrawn
 from holdfast_coordinator.config import TenantRateLimit

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast.connection.http import HttpTransport
-from holdfast.connection.requester import TRY_SECONDS
-from holdfast.connection.stream import stream_transport
-from holdfast.connection.stream.stream_feed import StreamFeed
 from holdfast.protocol import stream_wire as numbers
+from holdfast.stores.connection.http import HttpTransport
+from holdfast.stores.connection.requester import TRY_SECONDS
+from holdfast.stores.connection.stream import stream_transport
+from holdfast.stores.connection.stream.stream_feed import StreamFeed
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts

@@ -6,8 +6,8 @@ import hashlib
 
 import pytest
 
-from holdfast.portable import MoveState
 from holdfast.table.operations import ChangeMove
+from holdfast.table.portable import MoveState
 from holdfast_coordinator.access import (
     AccessSettings,
     IdentitySettings,

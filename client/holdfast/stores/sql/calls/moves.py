@@ -36,8 +36,8 @@ from holdfast.stores.sql.schema.tables import now_ms, queue, sessions
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
-    from holdfast.portable import MoveState
     from holdfast.table.operations import ChangeMove
+    from holdfast.table.portable import MoveState
 
 WAITERS_PER_BATCH: Final = 200
 """The most waiters that one transaction refuses, and the most sessions that it ends."""

@@ -25,8 +25,8 @@ from msgspec.structs import replace
 from sqlalchemy.dialects import mysql
 from sqlalchemy.schema import CreateIndex
 
-from holdfast.connection.transport import NotSent
 from holdfast.runtime.clock import BootClock
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.fence_recovery import FENCES_PER_MS
 from holdfast.stores.sql.connections import driver_errors, engines, pipeline
 from holdfast.stores.sql.connections.pipeline import Rows, first_value, send

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pymysql
 from sqlalchemy.util import asbool
 
-from holdfast.text.file_reloader import FileReloader
+from holdfast.runtime.text.file_reloader import FileReloader
 
 if TYPE_CHECKING:
     from sqlalchemy import URL

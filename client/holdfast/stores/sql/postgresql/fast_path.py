@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from holdfast.connection.transport import NotSent
 from holdfast.stores import base
+from holdfast.stores.connection.transport import NotSent
 from holdfast.stores.sql.connections.pipeline import commit_early, may_be_closed, send
 from holdfast.stores.sql.dialect.fast_conditions import (
     bind_request,

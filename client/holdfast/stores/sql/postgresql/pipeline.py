@@ -29,9 +29,9 @@ from psycopg.adapt import PyFormat, Transformer
 from sqlalchemy import event
 from sqlalchemy.dialects.postgresql import psycopg as psycopg_dialect
 
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.runtime import forks
 from holdfast.runtime.logs import log
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.connections.driver_errors import (
     DEADLOCK_STATES,

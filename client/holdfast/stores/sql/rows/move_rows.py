@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import sqlalchemy as sa
 
-from holdfast.portable import MoveState, describe_seal
 from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.losses.markers import CHECKED_SEAL, LossSuspected, is_reserved_row
 from holdfast.stores.sql.rows.reserved_rows import write_reserved_row
 from holdfast.stores.sql.schema.lookups import has_row
 from holdfast.stores.sql.schema.seal_triggers import MESSAGE_PREFIX, MOVE_ROW
 from holdfast.stores.sql.schema.tables import inline, requests
+from holdfast.table.portable import MoveState, describe_seal
 from holdfast.table.rules.refusals import sealed_refusal
 
 if TYPE_CHECKING:

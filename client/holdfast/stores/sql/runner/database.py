@@ -28,13 +28,13 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLA
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.util import memoized_property
 
-from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.runtime.logs import log
 from holdfast.runtime.native_threads import build_caller
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
+from holdfast.stores.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.calls.loss_checks import LossDetector
 from holdfast.stores.sql.connections import deadlines, driver_errors, engines, pipeline
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.connection.transport import NoResponse, NotSent, Response
+from holdfast.stores.connection.transport import NoResponse, NotSent, Response
 from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.sim.checker.final_answers import is_final
 from holdfast_jepsen.units import SECOND

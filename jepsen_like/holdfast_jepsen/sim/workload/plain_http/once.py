@@ -17,7 +17,7 @@ from holdfast_jepsen.workload.recorder import COMPLETE, MARK
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
 
-    from holdfast.connection.transport import Response
+    from holdfast.stores.connection.transport import Response
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.workload.plain_http.sessions import Session
 

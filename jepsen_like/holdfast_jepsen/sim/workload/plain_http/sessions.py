@@ -11,8 +11,8 @@ from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, CLOSE, OPEN, RELE
 if TYPE_CHECKING:
     import asyncio
 
-    from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
+    from holdfast.stores.connection.transport import Response
     from holdfast_jepsen.sim.workload.plain_http.caller import Caller
 
 LEASE_SHARE, MARGIN_SECONDS = 0.99, 0.010

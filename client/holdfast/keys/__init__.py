@@ -1,1 +1,0 @@
-"""Lock keys: their validation, and the templates that build a key from the arguments of a function."""
