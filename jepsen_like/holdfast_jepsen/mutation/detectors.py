@@ -47,9 +47,9 @@ TEST_PATHS: Final = (
     "transactions/test_transaction_locks.py",
 )
 SLOW_TEST_FILES: Final = (
-    "tests/client/locking/test_admission.py",
+    "tests/client/locks/acquiring/test_admission.py",
     "tests/client/once/test_scheduler.py",
-    "tests/client/sessions/test_ownership.py",
+    "tests/client/locks/sessions/test_ownership.py",
 )
 """The files outside the fast tier that have the main tests of a target. They must need no server."""
 PYTEST_OPTIONS: Final = (

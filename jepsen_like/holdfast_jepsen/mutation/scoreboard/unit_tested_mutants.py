@@ -221,7 +221,7 @@ UNIT_TESTED_MUTANTS = (
            weakens="D36", test=f"{ELECTIONS}::TestD36LeadershipTransfer"),
     Mutant("body-without-lock", "a `with` block runs although the lock was refused",
            (Lock, "__aenter__", _enters_anyway), (Lock, "__aexit__", _leaves_anyway), weakens="G10",
-           test="tests/client/locking/test_acquire.py::test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_run"),
+           test="tests/client/locks/acquiring/test_acquire.py::test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_run"),
     Mutant("drop-unnoticed", "a SQL store takes its dropped tables for new ones",
            (loss_checks, "_find_loss", lambda *_, **__: None), weakens="once",
            test="tests/jepsen/workload/test_lost_records.py::test_dropped_tables_charge_nothing_twice_with_verify"),

@@ -34,7 +34,7 @@ def test_grant_delivery_state_follows_transition_table_for_every_event_sequence(
 
 
 def test_documented_diagram_shows_every_grant_delivery_state():
-    page = (Path(__file__).parents[3] / "docs/internals/calls.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/internals/calls.md").read_text()
     (diagram,) = [
         each for each in re.findall(r"```\n(.*?)```", page, re.DOTALL) if "requested" in each
     ]
