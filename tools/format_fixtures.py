@@ -45,11 +45,13 @@ from holdfast.table.operations import (
     Attempt,
     Barrier,
     Cancel,
+    ChangeMove,
     Checkpoint,
     CleanUp,
     CloseSession,
     Complete,
     CompleteKeys,
+    ConfirmBackup,
     Entry,
     FlushRedisScripts,
     ForceRelease,
@@ -80,7 +82,7 @@ from holdfast.table.operations import (
     Terms,
     Withdraw,
 )
-from holdfast.table.portable import PortableDoubt, PortableRecord
+from holdfast.table.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.wire import build_error_result
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.raft.core import messages
@@ -375,6 +377,16 @@ def lost_record_operations(last_token: int) -> list[Operation]:
     ]
 
 
+def move_and_backup_operations() -> list[Operation]:
+    """Return the last operations of level 13, which leave a sealed table that has had an import and a confirmed backup."""
+    record = PortableRecord("arriving/1", "digest", '{"id":4}', DAY_MS)
+    return [
+        ChangeMove(None, MoveState("m1", "receiving", "sqlite:///locks.db", "on-call")),
+        ImportRecords((record,), 0, "arriving/", "on-call", "m1"),
+        ConfirmBackup(),
+    ]
+
+
 def shared_end_operations(last_token: int) -> list[Operation]:
     """Return operations of level 12, after which a shared hold awaits its cleanup although its key has a later, unclean end."""
     reader, batch = "v" * 32, "w" * 32
@@ -452,6 +464,7 @@ def entries() -> list[bytes]:
     machine = append(pending_condition_operations(machine.last_token))
     machine = append(lost_record_operations(machine.last_token))
     append(shared_end_operations(machine.last_token))
+    append(move_and_backup_operations())
     return made
 
 

@@ -33,12 +33,20 @@ class _Log(ScriptedLog):
         return self.engines[name]
 
 
+class _ReadyNode(Node):
+    """A node that counts as ready without a leader, because only a ready node reports the age of the last backup."""
+
+    @property
+    def is_ready(self) -> bool:
+        return True
+
+
 def metrics_of_a_node() -> Metrics:
     """Return metrics in which everything was counted once, since a labelled metric has no sample before that."""
     log = _Log()
     certificate = CertificateReport("raft_tls.ca", "ca.pem", 1_800_000_000_000)
     vitals = ProcessHealth(certificates=(certificate,), disk_free_bytes=1, disk_used_bytes=1)
-    node = Node(
+    node = _ReadyNode(
         "n1",
         lambda node: log.attach_host("n1", node),
         clock_ns=lambda: 0,

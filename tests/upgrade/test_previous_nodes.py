@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from signal import Signals
 
@@ -12,7 +13,7 @@ from previous_release import PREVIOUS
 
 import holdfast
 from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
-from kit.command import run_for_json
+from kit.command import run, run_for_json
 from kit.nodes import leader_of
 from kit.waiting import until
 
@@ -20,10 +21,10 @@ pytestmark = pytest.mark.timeout(300)
 
 
 class Upgrade:
-    """Three nodes of the previous release, each of which can be restarted with either release."""
+    """The nodes of a cluster of the previous release, each of which can be restarted with either release."""
 
-    def __init__(self, new_prefixed_cluster, checkout, settings=""):
-        self.cluster = new_prefixed_cluster(settings=f"{FREQUENT_SNAPSHOTS}\n{settings}")
+    def __init__(self, new_prefixed_cluster, checkout, settings="", **options):
+        self.cluster = new_prefixed_cluster(settings=f"{FREQUENT_SNAPSHOTS}\n{settings}", **options)
         self._previous = ("env", f"PYTHONPATH={checkout}/client:{checkout}/coordinator")
         self.cluster.prefixes = dict.fromkeys(self.cluster.names, self._previous)
 
@@ -80,6 +81,42 @@ async def test_upgraded_nodes_lead_a_previous_one_and_go_back_while_the_level_is
                 await upgrade.restart(name, PREVIOUS.version, api, load)
         for name in upgraded:
             await records.verify(api, name, list(records.expected), name)
+
+
+async def test_backup_succeeds_at_the_previous_level_and_counts_once_the_level_has_risen(
+    new_prefixed_cluster, checkout, tmp_path
+):
+    async def command(*words):
+        return await asyncio.to_thread(run, *words, "--endpoints", cluster.endpoints)
+
+    async def back_up():
+        result = await command("backup", tmp_path / "the.backup")
+        assert result.exit_code == 0, result.output
+        return "may not know of it" not in result.stderr
+
+    async def has_age():
+        return (await api.get("n1", "/v1/cluster/node"))["backups"]["age_ms"] is not None
+
+    async def restart():
+        await cluster.kill("n1", Signals.SIGTERM)
+        await cluster.start("n1")
+
+    pin = f"format_level_max: {PREVIOUS.level}"
+    upgrade = Upgrade(new_prefixed_cluster, checkout, pin, nodes=1)
+    cluster = upgrade.cluster
+    async with cluster, NodeApi(cluster) as api:
+        async with holdfast.connect(cluster.endpoints) as client, client.lock("used"):
+            assert (await back_up(), await has_age()) == (True, True)
+        cluster.prefixes["n1"] = ()
+        await restart()
+        assert (await back_up(), await has_age()) == (False, False)
+        assert "let the level rise" in (await command("doctor", "--seconds", 0.1)).stdout
+        cluster.config_path.write_text(cluster.config_path.read_text().replace(pin, ""))
+        await restart()
+        await upgrade.wait_for_level(api, HIGHEST_LEVEL)
+        assert (await back_up(), await has_age()) == (True, True)
+        await restart()
+        assert await has_age()
 
 
 async def test_node_refuses_peers_below_the_served_level_names_the_steps_and_can_go_back(

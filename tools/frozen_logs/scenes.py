@@ -14,7 +14,7 @@ from frozen_logs.replay import CHECKPOINT_ENTRIES, Log
 from frozen_logs.writer import LogWriter
 from holdfast import wire
 from holdfast.table import operations as ops
-from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL, SEALS_LEVEL
+from holdfast.table.formats.levels import BACKUP_TIME_LEVEL, GRADUAL_CLEANUP_LEVEL, SEALS_LEVEL
 from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.portable import MoveState, PortableDoubt, PortableRecord
 from holdfast.table.redis.redis_keys import SESSION_PREFIX, SMALL_VALUE_BYTES_MAX
@@ -45,6 +45,8 @@ def play_scenes(level: int) -> list[Log]:
         plays["crowds"] = (_end_behind_ballast, _meet_crowd, _search_through_crowd)
     if level >= SEALS_LEVEL:
         plays["a move"] = (_seal_for_move,)
+    if level >= BACKUP_TIME_LEVEL:
+        plays["backups"] = (_confirm_backup, _pass_to_snapshot, _confirm_backup)
     logs = []
     for name, scenes in plays.items():
         log = LogWriter(level, LIMITS)
@@ -185,6 +187,10 @@ def _seal_for_move(log: LogWriter) -> None:
         )
         if stage == "reserved":
             _pass_to_snapshot(log)
+
+
+def _confirm_backup(log: LogWriter) -> None:
+    log.send(ops.ConfirmBackup(), elapsed_ms=100)
 
 
 def _change_leases(log: LogWriter) -> None:

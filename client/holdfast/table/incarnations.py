@@ -6,6 +6,7 @@ The cluster kept granting tokens after the backup was taken, so a restore does t
 * Records of cleanly ended locks are treated as evicted, because a later lock on the key may have ended differently. Records of
   unclean ends are kept, and so are done, in-doubt and delayed keys.
 * A seal stays, because the other store of its move may be granting.
+* No backup counts as confirmed, because the earlier ones are of another incarnation.
 * Waiters are removed, and each node's sequence numbers are reset, because the nodes' boot counters restart at 1.
 * Kept sessions and Redis keys get a full new lease. Holds that are not kept end as expired.
 * Work may have run after the backup. So a verification period begins (`verification.py`), and the age of each in-doubt key restarts
@@ -54,6 +55,7 @@ def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -
     first = incarnation << INCARNATION_BITS
     state.last_token = first
     state.last_term = None
+    state.backup_confirmed_ms = None
     state.origins.last.clear()
     retire_cluster_id(state)
     state.wall_ms = _newest_event_wall_ms(state)

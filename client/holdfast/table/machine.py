@@ -80,6 +80,7 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.SetVerification: import_rules.set_verification,
     operations.ImportRecords: import_rules.import_records,
     operations.ChangeMove: seals.change_move,
+    operations.ConfirmBackup: operator_rules.confirm_backup,
     operations.SetLease: lease_rules.set_lease,
     operations.ReplaceHold: lease_rules.replace_hold,
     operations.RedisTransaction: redis_rules.apply_transaction,
@@ -265,11 +266,18 @@ class Machine:
         return self.state.last_token
 
     @property
+    def backup_age_ms(self) -> int | None:
+        """The cluster time since the last confirmed backup, or None if there has been none since the founding or the restore."""
+        confirmed_ms = self.state.backup_confirmed_ms
+        return None if confirmed_ms is None else self.state.cluster_time_ms - confirmed_ms
+
+    @property
     def has_deadlines(self) -> bool:
         """Whether the lock table has a lease, expiry or age to track, so that the leader must keep advancing cluster time."""
         state, closed = self.state, self.state.tally.closed
         has_ages = closed["in_doubt"] and state.level >= levels.DOUBT_DETAILS_LEVEL
         has_ages = has_ages or state.first_done_ms is not None
+        has_ages = has_ages or state.backup_confirmed_ms is not None
         return bool(
             state.sessions or closed["delay"] or has_ages or state.done_count or state.redis.count
         ) or any(each.deadline_ms > state.cluster_time_ms for each in state.periods.values())

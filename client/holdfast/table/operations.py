@@ -320,6 +320,10 @@ class ChangeMove(_ArrayEncodedStruct, tag=35, frozen=True):
     new: MoveState
 
 
+class ConfirmBackup(_ArrayEncodedStruct, tag=36, frozen=True):
+    """An operator's report that a backup has just been verified and stored."""
+
+
 class SetLease(_ArrayEncodedStruct, tag=15, frozen=True):
     """An operation that resets the lease of an implicit session to `ttl_ms` from now.
 
@@ -477,6 +481,7 @@ Operation = (
     | SetVerification
     | ImportRecords
     | ChangeMove
+    | ConfirmBackup
     | SetLease
     | ReplaceHold
     | RedisTransaction

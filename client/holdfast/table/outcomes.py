@@ -284,7 +284,7 @@ class Passed(ImmutableRecord, frozen=True, gc=False):
 
 
 class Applied(ImmutableRecord, frozen=True, gc=False):
-    """The outcome of a successful operation of the Redis port."""
+    """The outcome of a successful operation of the Redis port, or of a `ConfirmBackup`."""
 
 
 class Detached(ImmutableRecord, frozen=True, gc=False):

@@ -121,6 +121,7 @@ class State:
 
     __slots__ = (
         "attachments",
+        "backup_confirmed_ms",
         "checkpoints",
         "cleanup_allowance",
         "closes_while_behind",
@@ -202,6 +203,7 @@ class State:
         self.cluster_id: str | None = None  # see `succession.py`
         self.predecessors: list[tuple[str, str]] = []  # cluster ids, each with a key prefix
         self.first_done_ms: int | None = None  # when this incarnation first finished an attempt
+        self.backup_confirmed_ms: int | None = None  # when this incarnation was last backed up
         self.stray_sessions = 0  # all that were ever opened
         self.records = StoredRecords()
         # The remaining done keys of each completed hold, by token; empty from format level 7 on.

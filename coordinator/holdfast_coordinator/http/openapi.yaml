@@ -1177,13 +1177,13 @@ paths:
       summary: Record that a backup has just been verified and stored.
       description: |
         `holdfast backup` calls this last. It restarts the age that the metrics and `holdfast doctor` show, and is safe to repeat.
+        Needs format level 13.
       responses:
         "200":
           description: The backup is recorded.
           content: {application/json: {schema: {$ref: "#/components/schemas/BackupSummary"}}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "409": {$ref: "#/components/responses/Conflict"}
-        "429": {$ref: "#/components/responses/LimitReached"}
         "500": {$ref: "#/components/responses/Internal"}
         "503": {$ref: "#/components/responses/Unavailable"}
         "504": {$ref: "#/components/responses/UnknownOutcome"}

@@ -90,6 +90,7 @@ def compare_state(model: ReferenceModel, table: Machine, revision: int) -> Itera
     yield "the events", log.read(revision, len(model.event_log)), model.events_after(revision)
     yield "the generations", generations, model.generations
     yield "the move", table.state.move, model.move
+    yield "the time of the last backup", table.state.backup_confirmed_ms, model.backed_up
 
 
 def _find_unverifiable_listings(

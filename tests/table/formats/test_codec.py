@@ -30,6 +30,7 @@ from holdfast.table.operations import (
     Checkpoint,
     CloseSession,
     Complete,
+    ConfirmBackup,
     Entry,
     ForceRelease,
     ImportRecords,
@@ -110,6 +111,7 @@ operations = st.one_of(
     st.builds(Cancel, texts, names),
     st.builds(Withdraw, texts, integers, integers),
     st.just(Barrier()),
+    st.just(ConfirmBackup()),
     st.builds(Malformed, texts),
 )
 addressed = st.lists(st.tuples(origins, operations), max_size=5).map(tuple)

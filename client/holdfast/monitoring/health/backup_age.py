@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.monitoring.health.finding import Finding
 from holdfast.runtime.durations import format_duration
+from holdfast.table.formats.levels import BACKUP_TIME_LEVEL
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -16,6 +17,10 @@ OVERDUE_SECONDS: Final = 25 * 3600
 """The age from which a backup is overdue, here and in the Prometheus alert. A daily backup may be an hour late."""
 ADVICE: Final = (
     "check the schedule and its log, or schedule: holdfast backup FOLDER --keep N --pipe COMMAND"
+)
+LEVEL_ADVICE: Final = (
+    f"backups are recorded from format level {BACKUP_TIME_LEVEL} on: let the level rise, then run `holdfast backup`. "
+    "Until then, check the log of the scheduled job"
 )
 
 
@@ -30,7 +35,8 @@ def check_backups(poll: ClusterPoll) -> list[Finding]:
         if not (is_used or newest.caller.tenant):  # a tenant is not told whether it is used
             return [Finding(CHECK, "ok", (), "there is no backup yet, and nothing to lose")]
         seen = "no verified backup of this cluster has been recorded"
-        return [Finding(CHECK, "warning", (), seen, ADVICE)]
+        can_record = newest.format_levels.current >= BACKUP_TIME_LEVEL
+        return [Finding(CHECK, "warning", (), seen, ADVICE if can_record else LEVEL_ADVICE)]
     seen = f"the last verified backup was made {format_duration(age_ms / MS_PER_SECOND)} ago"
     if age_ms > OVERDUE_SECONDS * MS_PER_SECOND:
         return [Finding(CHECK, "warning", (), seen, ADVICE)]

@@ -31,7 +31,8 @@ data of a level that it does not know.
     13     a force-release can end one reader alone, and says what it has done (`operator_rules.py`);
            a verification period can refuse attempts without a lookup (`verification.py`); an attempt can confirm a grant from
            the queue; a payment's key is closed only after booking, and `once` cannot take its doubt (`doubts.py`, `attempts.py`);
-           a leader answers the first try of a duplicate without an entry (`duplicates.py`); a move seals the table (`seals.py`)
+           a leader answers the first try of a duplicate without an entry (`duplicates.py`); a move seals the table (`seals.py`);
+           the state has the time of the last confirmed backup
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -124,6 +125,9 @@ BOOK_BEFORE_CLOSE_LEVEL: Final = 13
 SEALS_LEVEL: Final = 13
 """The format level from which the table has the state of a move, which can seal it."""
 
+BACKUP_TIME_LEVEL: Final = 13
+"""The format level from which the table has the time of the last confirmed backup."""
+
 EXACT_FORCE_LEVEL: Final = 13
 """The format level from which a force-release can end one reader alone, and its outcome tells a repeat and names further keys."""
 
@@ -168,6 +172,7 @@ FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
     operations.SetVerification: {"action prefix duration_ms reason operator": 8},
     operations.ImportRecords: {"records floor prefix operator": 8, "move": SEALS_LEVEL},
     operations.ChangeMove: {"expected new": SEALS_LEVEL},
+    operations.ConfirmBackup: {"": BACKUP_TIME_LEVEL},
     portable.MoveState: {"id stage other operator": SEALS_LEVEL},
     portable.PortableRecord: {"key digest result retain_ms doubt generation": 8},
     portable.PortableDoubt: {

@@ -208,7 +208,7 @@ def _decode_sections_in_steps(
         readers += (_restore_generation,)
         readers += _LEVEL_11_READERS if level >= REFUSED_ACQUIRES_LEVEL else ()
         readers += _LEVEL_12_READERS if level >= ORDERED_CLEANUP_LEVEL else ()
-        optional = (_restore_period, _restore_move) if level >= SEALS_LEVEL else (_restore_period,)
+        optional = _OPTIONAL_READERS if level >= SEALS_LEVEL else (_restore_period,)
         readers += optional[: max(0, sections.count - 3 - has_store - len(readers))]
     if sections.count != 3 + has_store + len(readers):
         raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
@@ -479,10 +479,19 @@ _LEVEL_12_READERS: Final = (_restore_close_count, _restore_recorded_end)
 
 
 def _encode_optional_sections(state: State) -> list[Any]:
-    """Encode the verification periods and the move. Empty sections at the end are left out."""
-    if state.move is not None:
-        return [_encode_periods(state), [astuple(state.move)]]
-    return [_encode_periods(state)] if state.periods else []
+    """Encode the verification periods, the move and the time of the last backup. Empty sections at the end are left out."""
+    sections = [
+        _encode_periods(state),
+        [] if state.move is None else [astuple(state.move)],
+        [] if state.backup_confirmed_ms is None else [[state.backup_confirmed_ms]],
+    ]
+    while sections and not sections[-1]:
+        sections.pop()
+    return sections
+
+
+def _restore_backup_time(state: State, confirmed_ms: int) -> None:
+    state.backup_confirmed_ms = confirmed_ms
 
 
 def _restore_move(state: State, *fields: Any) -> None:
@@ -499,6 +508,10 @@ def _encode_periods(state: State) -> list[Any]:
 
 def _restore_period(state: State, prefix: str, *fields: Any) -> None:
     state.periods = {**state.periods, prefix: entities.VerificationPeriod(*fields)}
+
+
+_OPTIONAL_READERS: Final = (_restore_period, _restore_move, _restore_backup_time)
+"""The decoders of the optional sections at format level 13. Earlier levels have only the first."""
 
 
 def _encode_last_holds(history: HoldAndSessionEndHistory) -> list[tuple[Any, ...]]:

@@ -1,7 +1,8 @@
-"""Handlers that let an operator force-release a lock, reopen a done, in-doubt or delayed key, or mark a key as done.
+"""Handlers that let an operator force-release a lock, reopen a closed key, mark a key as done, or confirm a backup.
 
-Each handler appends one outcome to `out`, and never raises. The event log records the operator and the reason. Operations name the
-lock by its token (optional for a force-release), so that neither a retry nor an outdated request affects the next holder.
+Each handler appends one outcome to `out`, and never raises. For a change of a key, the event log records the operator and the
+reason. Such an operation names the lock by its token (optional for a force-release), so that neither a retry nor an outdated
+request affects the next holder.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from holdfast.table.once.resolution import (
     decide_resolution,
 )
 from holdfast.table.operations import (
+    ConfirmBackup,
     ForceRelease,
     ForceReleaseWithin,
     Origin,
@@ -30,7 +32,7 @@ from holdfast.table.operations import (
     ResolveIfUnchanged,
     ResolveWithNewIdempotencyKey,
 )
-from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
+from holdfast.table.outcomes import Applied, Ended, ForceReleased, Refused, Resolved
 from holdfast.table.redis.redis_rules import end_key
 from holdfast.table.rules.lock_rules import close_keys_after_hold, remove_session
 from holdfast.table.rules.refusals import forbidden_prefix_refusal, limit_reached, not_held
@@ -314,3 +316,11 @@ def _append_resolved_event(
     head = ("resolved", state.cluster_time_ms, state.wall_ms, operation.token, (operation.key,))
     details = (None, context, results, None, None, None, ended)
     state.event_log.append((*head, *details, operation.operator, operation.reason), 1)
+
+
+def confirm_backup(
+    state: State, origin: Origin, _operation: ConfirmBackup, out: OutcomeList
+) -> None:
+    """Record the present cluster time as that of the last backup."""
+    state.backup_confirmed_ms = state.cluster_time_ms
+    out.append((origin, Applied()))

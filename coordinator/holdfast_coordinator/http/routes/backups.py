@@ -16,8 +16,8 @@ from holdfast.protocol import queries
 from holdfast.protocol.cluster.node_report import BackupSummary
 from holdfast.protocol.problems import Problem
 from holdfast.table.once.succession import is_replacing_another
-from holdfast.table.operations import CloseSession, OpenSession
-from holdfast.table.outcomes import SessionOpened
+from holdfast.table.operations import CloseSession, ConfirmBackup, OpenSession
+from holdfast.table.outcomes import Applied
 from holdfast.wire import CLUSTER_REPLACED_DETAIL, Code
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.routes.handler_context import (
@@ -60,10 +60,7 @@ class BackupHandlers:
     async def confirm_backup(self, request: web.Request) -> web.Response:
         """Record that the caller has verified and stored a backup."""
         parse_query(request, queries.NO_PARAMETERS)
-        await self._context.wait_for_linearizable_read()
-        outcome = await self._context.backups.write_heartbeat()
-        if not isinstance(outcome, SessionOpened):
-            raise self._context.convert_to_problem(get_identity(request), outcome)
+        await self._context.submit(get_identity(request), ConfirmBackup(), Applied)
         return build_response(request, BackupSummary(0))
 
     async def download_backup(self, request: web.Request) -> web.StreamResponse:

@@ -148,8 +148,6 @@ class ClusterHandlers:
         """Respond with the node's Prometheus metrics. Of the lock table, a tenant gets only its own counts."""
         prefixes = get_identity(request).find_tenant_prefixes()
         own = None if prefixes is None else await self._context.tenants.read_summary(prefixes)
-        backups = await self._context.backups.read_age()
-        self._context.metrics.backups = backups if self._context.node.is_ready else None
         self._context.metrics.doubts = await self._context.doubts.read_summary()
         self._context.metrics.reconcilers = await self._context.reconcilers.read_summary()
         await self._context.node.table_for_diagnostics()  # the collectors read the lock table
@@ -160,7 +158,6 @@ class ClusterHandlers:
 
 async def read_node_report(context: HandlerContext, identity: Identity) -> NodeReportView:
     """Return this node's diagnostic report, read while no log entry is partly applied."""
-    backups = await context.backups.read_age()
     prefixes = identity.find_tenant_prefixes()
     if prefixes is None:
         summary = await _summarize_whole_table(context)
@@ -170,7 +167,7 @@ async def read_node_report(context: HandlerContext, identity: Identity) -> NodeR
         reconcilers=_hide_unreadable_templates(summary.reconcilers, identity)
     )
     machine = await context.node.table_for_diagnostics()
-    return build_node_report_view(context, machine, summary, backups, identity)
+    return build_node_report_view(context, machine, summary, identity)
 
 
 async def _summarize_whole_table(context: HandlerContext) -> TableSummary:

@@ -32,7 +32,6 @@ from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
 from holdfast_coordinator.http.routes.late_writes import RejectedStaleWriteLog
 from holdfast_coordinator.http.routes.sliced_read import ReadSteps, SlicedRead
 from holdfast_coordinator.http.server import media, problem_responses
-from holdfast_coordinator.http.server.backup_monitor import BackupMonitor
 from holdfast_coordinator.http.server.doubt_monitor import DoubtMonitor
 from holdfast_coordinator.http.server.reconciler_monitor import ReconcilerMonitor
 from holdfast_coordinator.http.server.tenant_monitor import TenantMonitors
@@ -87,14 +86,12 @@ class HandlerContext:
     """The function that reloads cluster.yml, or None to reload only the node's addresses."""
     time_slices: TimeSliceScheduler = field(default_factory=TimeSliceScheduler)
     late_writes: RejectedStaleWriteLog = field(default_factory=RejectedStaleWriteLog)
-    backups: BackupMonitor = field(init=False)
     doubts: DoubtMonitor = field(init=False)
     reconcilers: ReconcilerMonitor = field(init=False)
     tenants: TenantMonitors = field(init=False)
     _configured_labels: Mapping[str, str] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
-        self.backups = BackupMonitor(self.node, self.time_slices, self.metrics.now)
         self.doubts = DoubtMonitor(self.node, self.time_slices, self.metrics.now)
         self.reconcilers = ReconcilerMonitor(self.node, self.time_slices, self.metrics.now)
         self.tenants = TenantMonitors(self.node, self.time_slices, self.metrics.now)

@@ -35,7 +35,6 @@ def build_node_report_view(
     context: HandlerContext,
     machine: Machine,
     summary: TableSummary,
-    backups: BackupSummary,
     identity: Identity,
 ) -> NodeReportView:
     """Combine a node's Raft status, health data and lock counts into its diagnostic report for `identity`."""
@@ -82,7 +81,7 @@ def build_node_report_view(
         locks=summary.locks,
         doubts=summary.doubts,
         reconcilers=summary.reconcilers,
-        backups=backups,
+        backups=BackupSummary(machine.backup_age_ms),
         limits=LimitsView(
             limits.done_max,
             limits.done_bytes_max,

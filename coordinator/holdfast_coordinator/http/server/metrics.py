@@ -23,7 +23,6 @@ from prometheus_client.utils import floatToGoString
 from holdfast import wire
 from holdfast._version import __version__
 from holdfast.protocol.cluster.node_report import (
-    BackupSummary,
     LimitUsage,
     LockCountsView,
     ReconcilerSummary,
@@ -94,8 +93,6 @@ class Metrics:
         """The counts of keys in doubt, which are set before each scrape because counting may take several event loop turns."""
         self.reconcilers = ReconcilerSummary()
         """The summary of the reconcilers' heartbeats, which is set before each scrape."""
-        self.backups: BackupSummary | None = BackupSummary()
-        """The age of the last backup, set before each scrape; None while the node is not ready, because its cluster time stops."""
         self._node: NodePort | None = None
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
@@ -373,8 +370,9 @@ class _NodeMetricsCollector(Collector):
         yield from _collect_backlog_metrics(report)
         yield from _collect_closed_key_metrics(counts.delayed, counts.done, self._metrics.doubts)
         yield from (GaugeMetricFamily(*each) for each in self._metrics.reconcilers.list_gauges())
-        if (backups := self._metrics.backups) is not None:
-            age = float("inf") if backups.age_ms is None else backups.age_ms / wire.MS_PER_SECOND
+        if self._node.is_ready:  # otherwise its cluster time stands still
+            age_ms = self._node.machine.backup_age_ms
+            age = float("inf") if age_ms is None else age_ms / wire.MS_PER_SECOND
             text = "Time since the last verified and delivered backup; +Inf without one."
             yield GaugeMetricFamily("holdfast_backup_age_seconds", text, age)
         yield from _collect_loss_metrics(self._node.machine)

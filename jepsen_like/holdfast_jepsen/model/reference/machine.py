@@ -17,6 +17,7 @@ from holdfast.table.operations import (
     CloseSession,
     Complete,
     CompleteKeys,
+    ConfirmBackup,
     Entry,
     ForceRelease,
     ForceReleaseWithin,
@@ -45,6 +46,7 @@ from holdfast.table.operations import (
     Withdraw,
 )
 from holdfast.table.outcomes import (
+    Applied,
     Cancelled,
     Checkpointed,
     Closed,
@@ -95,6 +97,7 @@ from holdfast_jepsen.model.reference.validation import is_wellformed
 LEASES_LEVEL = 3
 ATTEMPTS_LEVEL = 5
 EXACT_FORCE_LEVEL = 13
+BACKUP_TIME_LEVEL = 13
 
 
 def required_format_level(op: Operation) -> int:
@@ -102,6 +105,8 @@ def required_format_level(op: Operation) -> int:
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
     if isinstance(op, ChangeMove) or (isinstance(op, ImportRecords) and op.move is not None):
         return moves.LEVEL
+    if isinstance(op, ConfirmBackup):
+        return BACKUP_TIME_LEVEL
     if attempt and attempt.confirms:
         return doubts.CONFIRMS_LEVEL
     if isinstance(op, ForceReleaseWithin) and op.alone:
@@ -340,6 +345,9 @@ class ReferenceModel(Table):
                     self.withdraw(request)
             case SetLimits():
                 self.emit(origin, limits.set_limits(self, operation))
+            case ConfirmBackup():
+                self.backed_up = self.now
+                self.emit(origin, Applied())
             case Barrier() | CleanUp():
                 self.emit(origin, Passed())
             case Malformed():

@@ -22,7 +22,7 @@ def begin_incarnation(model: ReferenceModel, incarnation: int, *, keep_holds: bo
     model.term, model.origins, model.event_log, model.was_restored = None, {}, [], True
     if model.cluster_id is not None:
         model.predecessors += ((model.cluster_id, ""),)
-    model.cluster_id = model.first_done = None
+    model.cluster_id = model.first_done = model.backed_up = None
     for request in model.waiting():
         model.withdraw(request)
     model.allowance = math.inf

@@ -79,6 +79,8 @@ class Table:
     """How long a restore or an import is followed by a verification period."""
     periods_max: int = 100
     was_restored: bool = False
+    backed_up: int | None = None
+    """When the last backup since the last restore was confirmed."""
     move: MoveState | None = None
     cluster_id: str | None = None
     predecessors: tuple[tuple[str, str], ...] = ()
@@ -274,10 +276,11 @@ class Table:
         """Return whether the passage of time can change the table, because it has something to expire or delete.
 
         That is any session, Redis key, key that is blocked until a deadline, or expired result that is not yet deleted. The age
-        of a doubt, the age of the first completed attempt and a verification period also need the time.
+        of a doubt, of the first completed attempt and of the last backup, and a verification period also need the time.
         """
         timed = any(closure.deadline is not None or closure.ends for closure in self.closures)
         timed |= bool(periods.list_periods(self.orders, self.now)) or self.first_done is not None
+        timed |= self.backed_up is not None
         return bool(self.sessions or self.lapsed) or timed or any(r.redis for r in self.held())
 
     def holder(self, r: ModelRequest) -> Holder:

@@ -3,14 +3,11 @@
 import asyncio
 import math
 import re
-from dataclasses import replace
 
 import pytest
 
-from holdfast.table.limits.definitions import Limits
-from holdfast_coordinator.http.server import backup_monitor
+from holdfast.table.incarnations import begin_incarnation
 from kit.command import run
-from kit.waiting import until
 
 from ..conftest import FakeNode
 from .test_doubts import pass_seconds
@@ -38,24 +35,16 @@ async def test_only_a_verified_and_delivered_backup_counts(caller, node, tmp_pat
     for _ in range(2):
         await command(caller, "backup", tmp_path, "--keep", 1)
         pass_seconds(node, 120)
-        assert (await scrape(caller), node.machine.counts().sessions) == (120, 1)
-    restored = replace(node.status(), cluster="test#1")
-    node.status = lambda: restored
+        assert (await scrape(caller), node.machine.counts().sessions) == (120, 0)
+    begin_incarnation(node.machine, 1, keep_holds=True)
     assert await scrape(caller) == math.inf
     node.is_ready = False
     assert await scrape(caller) is None
 
 
-async def test_age_grows_beyond_the_longest_lease(serve, monkeypatch):
-    monkeypatch.setattr(backup_monitor, "RENEWAL_SECONDS_MAX", 0.01)
-    node = FakeNode(Limits(ttl_ms_max=14 * 3_600_000))
-    node.leader = node.status().node
-    caller = await serve(node)
+async def test_doctor_warns_of_a_backup_that_is_more_than_a_day_old(caller, node):
     await caller.post("/v1/cluster/backup/confirm", None)
-    [session] = node.machine.state.sessions.values()
-    for _ in range(2):
-        pass_seconds(node, 13 * 3600)
-        await until(lambda: session.deadline_ms == node.machine.cluster_time_ms + session.ttl_ms)
+    pass_seconds(node, 26 * 3600)
     assert await scrape(caller) == 26 * 3600
     assert "warning backups: the last" in await command(caller, "doctor", "--seconds", 0.1)
 
