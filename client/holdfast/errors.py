@@ -1,7 +1,7 @@
 """The client's exceptions, all derived from `HoldfastError`.
 
 A definite refusal (`NotAcquired`, `Refused`, `Unreachable`, `SessionLost`) had no effect and never will. A request that may
-have taken effect raises `UnknownOutcome`.
+have taken effect raises `UnknownOutcome`. The errors after which a later delivery is safe also derive from `TryAgain`.
 """
 
 from __future__ import annotations
@@ -62,15 +62,28 @@ def _unpickle_error(
     return error
 
 
+class TryAgain(HoldfastError):
+    """The base class of the errors that mean: deliver the message again; that is safe.
+
+    The call had no effect, or a repeated call finds out what it did. Pause before the next delivery, because the cause may
+    last until an operator acts.
+
+    The error says nothing of what your own code did before the call. `once` and `payment` keep track of that. Under a plain
+    lock, a later call, such as a second lock or `complete`, can raise this error after your block has changed something.
+
+    `LockLost`, `NotEnoughTime` and `fencing.Stale` are not of this class, because they end work that has begun.
+    """
+
+
 class NotAcquired(HoldfastError):
     """The lock was not granted, and this request never will be.
 
-    Deliver the message again, or retry with a longer wait. The holder may have other work, or may fail, so skip the work
-    only if a later run makes up for it, as with a periodic job. `AlreadyDone` alone means that the work is done.
+    The subclass gives the cause. `KeyHeld`, `KeyClosed` and `Deadlock` are also kinds of `TryAgain`. `AlreadyDone` and
+    `InDoubt` are not, and `AlreadyDone` alone means that the work is done.
 
     Attributes:
         keys: The requested keys.
-        code: `held` without a wait, `wait_timeout` after one, or the code of a subclass.
+        code: `held` without a wait, `wait_timeout` after one, or the code of another cause.
         holders: The current holders, if known.
         queue_length: The number of waiting requests.
     """
@@ -89,6 +102,21 @@ class NotAcquired(HoldfastError):
         self.code: str = code
         self.holders: tuple[Holder, ...] = holders
         self.queue_length: int = queue_length
+
+
+class KeyHeld(NotAcquired, TryAgain):
+    """The key is held, other requests are ahead in its queue, or it was not free before the wait ended.
+
+    Deliver the message again, or retry with a longer wait. The holder may have other work, or may fail, so skip the work
+    only if a later run makes up for it, as with a periodic job.
+
+    Spans, the store's records and the reports of `reconcile` name this error `NotAcquired`, as the TypeScript client does.
+    """
+
+
+def name_error_class(kind: type[BaseException]) -> str:
+    """Return the name under which an error is recorded. It is the same in every release and language, because users match it."""
+    return (NotAcquired if kind is KeyHeld else kind).__name__
 
 
 class AlreadyDone(NotAcquired):
@@ -123,7 +151,7 @@ class InDoubt(NotAcquired):
         self.closed: Closure | None = closed
 
 
-class KeyClosed(NotAcquired):
+class KeyClosed(NotAcquired, TryAgain):
     """The key is free, but temporarily closed after an unclean end. Retry later, or wait longer.
 
     Attributes:
@@ -137,7 +165,7 @@ class KeyClosed(NotAcquired):
         self.remaining: float = closed.remaining or 0.0
 
 
-class Deadlock(NotAcquired):
+class Deadlock(NotAcquired, TryAgain):
     """Waiting for the lock would create a cycle of tasks that wait for each other.
 
     Release this task's locks and retry. To prevent it, acquire all keys in one call, or always in the same order.
@@ -201,11 +229,11 @@ class NotEnoughTime(HoldfastError):
         self.remaining: float = remaining
 
 
-class SessionLost(HoldfastError):
+class SessionLost(TryAgain):
     """The session ended repeatedly during an acquire. No lock is held, so it is safe to retry."""
 
 
-class Unreachable(HoldfastError):
+class Unreachable(TryAgain):
     """No node accepted the request in time, and it had no effect.
 
     Check the endpoints and `holdfast status`, and retry later.
@@ -219,7 +247,7 @@ class Unreachable(HoldfastError):
     """Whether the store has refused the request because its disk is full."""
 
 
-class UnknownOutcome(HoldfastError):
+class UnknownOutcome(TryAgain):
     """The request was sent and may have taken effect, but no definite response arrived.
 
     After an acquire, do not start the work. The client withdraws the request in the background, and any lock that it got
@@ -271,7 +299,7 @@ class PayloadMismatch(Refused):
     """
 
 
-class ClusterReplaced(Refused):
+class ClusterReplaced(Refused, TryAgain):
     """The cluster lacks the records of another one that a client has used, so it refuses `once` and `payment`.
 
     Nothing has run. Leave the message for redelivery: calls succeed again once an operator has brought the records back or
@@ -279,7 +307,7 @@ class ClusterReplaced(Refused):
     """
 
 
-class RecordsLost(Refused):
+class RecordsLost(Refused, TryAgain):
     """The store has lost records, as in a restore, and the handler has no lookup that could tell whether its work is done.
 
     Nothing has run. Leave the message for redelivery: calls succeed again once an operator has run `holdfast verification end`.
@@ -287,7 +315,7 @@ class RecordsLost(Refused):
     """
 
 
-class Sealed(Refused):
+class Sealed(Refused, TryAgain):
     """The store grants nothing, because its locks and records move to another store, or have not fully arrived from one.
 
     Nothing has run. Leave the message for redelivery. The error names the other store: connect the workers to the target of the
@@ -345,7 +373,7 @@ class NotAllowed(Refused):
     """The credential is missing or unknown, or lacks the permission for this request."""
 
 
-class LimitReached(Refused):
+class LimitReached(Refused, TryAgain):
     """A limit or quota of the cluster was reached. Reduce the load, or retry later.
 
     Attributes:

@@ -37,7 +37,7 @@ SEEDS = range(int(os.environ.get("HOLDFAST_TEST_THREAD_SEEDS", "300")))
 GATE_SEEDS = [*range(45), *range(FIRST_LOSS_SEED, FIRST_LOSS_SEED + 15)]
 TRANSACTION_SEEDS = range(FIRST_TRANSACTION_SEED, FIRST_TRANSACTION_SEED + len(SEEDS) // 15)
 LOSS_SEEDS = range(FIRST_LOSS_SEED, FIRST_LOSS_SEED + len(SEEDS))
-ERRORS = ("ClientClosed", "LockLost", "NotAcquired", "InDoubt", "UnknownOutcome")
+ERRORS = ("ClientClosed", "LockLost", "KeyHeld", "InDoubt", "UnknownOutcome")
 
 # An interrupt may come after a coroutine or a socket was created, and before it was stored.
 pytestmark = pytest.mark.filterwarnings(

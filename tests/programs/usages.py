@@ -18,7 +18,7 @@ class Usage:
     keeps_records: bool = False
     """Whether an interrupted job leaves its key in doubt."""
     has_on_lost: bool = False
-    when_refused: object = "NotAcquired"
+    when_refused: object = "KeyHeld"
     """The handler's result, or the name of its error, if its `wait` runs out."""
     when_lost: object = "LockLost"
     """The same, if its lock is released by force while it works."""

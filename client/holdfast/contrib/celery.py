@@ -122,20 +122,11 @@ _BROKER_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-", "x-deliv
 _DELAY_PREFIX: Final = re.compile(r"^(?:(?:[01]\.){28})+")
 """The bits of the delay, which Celery puts before the routing key of a delayed message for a quorum queue."""
 
-_TRANSIENT_ERRORS: Final = (
-    holdfast.NotAcquired,
-    holdfast.Unreachable,
-    holdfast.UnknownOutcome,
-    holdfast.SessionLost,
-    holdfast.LimitReached,
-    holdfast.ClusterReplaced,
-    holdfast.RecordsLost,
-    holdfast.Sealed,
-    holdfast.LockLost,
-    SoftTimeLimitExceeded,
-)
-"""Errors outside the body after which another delivery may succeed, except for the subclasses in `_FINAL_ERRORS`."""
-_FINAL_ERRORS: Final = (holdfast.AlreadyDone, holdfast.InDoubt)
+_TRANSIENT_ERRORS: Final = (holdfast.TryAgain, holdfast.LockLost, SoftTimeLimitExceeded)
+"""Errors outside the body after which a task is requeued.
+
+The last two are safe only here: a `LockedTask` has not begun, and the next delivery of a `OnceTask` finds its key done or in doubt.
+"""
 
 _calls: Final[ContextVar[tuple[tuple[object, Any], ...]]] = ContextVar("holdfast tasks", default=())
 """The running tasks of this thread or greenlet, each with the state of its call; the innermost is last."""
@@ -276,7 +267,6 @@ class _LockingTask(_Task):
         return (
             self._has_message()
             and isinstance(error, _TRANSIENT_ERRORS)
-            and not isinstance(error, _FINAL_ERRORS)
             and not _is_loss_after_commit(error)
         )
 
@@ -516,7 +506,7 @@ class LockedTask(_LockingTask):
         lock = state.lock_or_name_holders if is_skippable else state.lock
         try:
             lock(client_of(self.app), options)
-        except _TRANSIENT_ERRORS as error:
+        except (holdfast.AlreadyDone, *_TRANSIENT_ERRORS) as error:
             return self._handle_refusal(error, state.keys)
         state.is_locked = True
         try:
@@ -537,7 +527,7 @@ class LockedTask(_LockingTask):
         if not self._can_requeue(error):
             raise error
         # After any other error, no other worker is known to do the work.
-        if type(error) is holdfast.NotAcquired and self.lock_when_held == "ignore":
+        if isinstance(error, holdfast.KeyHeld) and self.lock_when_held == "ignore":
             if self._may_be_own_holder(error):
                 self._requeue(error, **{COPY_HEADER: 1})
             self._drop_message(error)

@@ -216,7 +216,7 @@ class LockedCommand(BaseCommand):
             raise CommandError(str(error), returncode=exit_codes.CONFLICT) from error
         except holdfast.HoldfastError as error:
             is_usage_error = isinstance(error, holdfast.Refused | holdfast.Unsuitable)
-            is_usage_error &= not isinstance(error, holdfast.LimitReached | holdfast.Sealed)
+            is_usage_error &= not isinstance(error, holdfast.TryAgain)
             code = exit_codes.USAGE if is_usage_error else exit_codes.UNREACHABLE
             raise CommandError(str(error), returncode=code) from error
         stack.enter_context(interrupter.allow_interrupt())

@@ -11,7 +11,7 @@ import time
 from typing import Final, Unpack
 
 from holdfast.api.blocking import BlockingGrant, BlockingLock, Client
-from holdfast.errors import Deadlock, NotAcquired
+from holdfast.errors import Deadlock, KeyHeld, NotAcquired
 from holdfast.locks.lock import LockEntry
 from holdfast.locks.options import HoldKeywords
 from holdfast.runtime.blocks import GuardedBlock
@@ -145,7 +145,7 @@ class Mutex(GuardedBlock[LockEntry]):
                 if refusal.code != Code.WAIT_TIMEOUT:
                     raise
             if is_last_try:
-                raise NotAcquired("the mutex is held", keys=(self._key,), code=Code.WAIT_TIMEOUT)
+                raise KeyHeld("the mutex is held", keys=(self._key,), code=Code.WAIT_TIMEOUT)
 
 
 def _choose_wait(blocking: bool, timeout: float | None) -> float:

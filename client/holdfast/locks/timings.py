@@ -282,7 +282,7 @@ class Timing:
         if outcome in _EXPECTED_OUTCOMES:
             self.end(outcome)
         else:
-            self.end(outcome, {"error.type": type(error).__name__}, is_error=True)
+            self.end(outcome, {"error.type": errors.name_error_class(type(error))}, is_error=True)
 
 
 class AcquireTiming(Timing):
@@ -376,7 +376,8 @@ class OnceTiming(Timing):
         elif self.source == "executed" and outcome != "lost":  # a nested lock may have raised it
             outcome = "failed"
         # A span shows the failure by its status, so its outcome can still say whether the handler has run.
-        attributes = {"holdfast.outcome": self.source, "error.type": type(error).__name__}
+        name = errors.name_error_class(type(error))
+        attributes = {"holdfast.outcome": self.source, "error.type": name}
         self.end(outcome, attributes, is_error=True)
 
 

@@ -21,6 +21,7 @@ from holdfast.errors import (
     Pending,
     ResultNotReadable,
     ResultNotStorable,
+    name_error_class,
 )
 from holdfast.locks.acquiring.flows import Acquire, Call, Complete, Mark
 from holdfast.locks.keys.templated_keys import select_first_key
@@ -317,7 +318,7 @@ class OnceCall:
             return NOT_STORED_RESULT
 
     def _note_user_error(self, raised: Exception, reported_as: type[BaseException]) -> None:
-        self.hold.error_name = reported_as.__name__
+        self.hold.error_name = name_error_class(reported_as)
         # Its traceback refers to this call, and that cycle keeps the grant in memory until a garbage collection.
         if self.keeps_user_error:
             self.user_error = raised

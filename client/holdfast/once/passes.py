@@ -37,13 +37,10 @@ if TYPE_CHECKING:
 RECOVER_SECONDS_MAX: Final = 300.0
 """The time after which an asynchronous `recover` or `find` is cancelled, so that lookups which never end do not pile up."""
 
-_TRANSIENT_ERRORS: Final = (
-    errors.Unreachable,
-    errors.UnknownOutcome,
-    errors.SessionLost,
-    errors.LimitReached,
-    errors.Sealed,
-)
+
+def _is_transient(error: Exception) -> bool:
+    """Return whether a running reconciler waits for `error` to pass. `ClusterReplaced` stops it, since a stray needs a restart."""
+    return isinstance(error, errors.TryAgain) and not isinstance(error, errors.ClusterReplaced)
 
 
 class ClientLink(NamedTuple):
@@ -240,7 +237,7 @@ class TaskDriver:
         try:
             await work
         except Exception as error:  # noqa: BLE001 - the caller of `run` gets it from `errors`
-            if scheduler.every is not None and isinstance(error, _TRANSIENT_ERRORS):
+            if scheduler.every is not None and _is_transient(error):
                 if (seconds := scheduler.pause_client(client, self._read_time())) is not None:
                     self._notify(f"{error}; trying again in {seconds:g} s")
                 return

@@ -15,13 +15,14 @@ from holdfast.errors import (
     AlreadyDone,
     ClientClosed,
     ClusterReplaced,
-    NotAcquired,
+    KeyHeld,
     PayloadMismatch,
     Pending,
     Sealed,
     UnknownOutcome,
     Unreachable,
     Unsuitable,
+    name_error_class,
 )
 from holdfast.locks.acquiring.flows import Mark
 from holdfast.locks.options import is_number
@@ -264,9 +265,9 @@ class KeyLookup:
 
     def report_error(self, error: Exception) -> ReconciledKey:
         """Convert an exception of `run` into the key's report. Re-raise an exception that would fail every other key too."""
-        call, text = self._call, f"{type(error).__name__}: {error}"
+        call, name = self._call, name_error_class(type(error))
         if call.is_declined:
-            return self._report("declined", type(error).__name__)
+            return self._report("declined", name)
         if isinstance(error, Pending) and error.key == self._closed.key:
             return self._report("pending", str(error))
         if isinstance(error, ArgumentsUnavailable):
@@ -279,9 +280,9 @@ class KeyLookup:
                 raise error
             if isinstance(error, AlreadyDone) and error.closed.key == self._closed.key:
                 return self._report("changed", "it has been settled meanwhile")
-            if type(error) is NotAcquired:
+            if isinstance(error, KeyHeld):
                 return self._report("busy", str(error))
-        return self._report("failed", text)
+        return self._report("failed", f"{name}: {error}")
 
     def _report(self, outcome: KeyOutcome, detail: str = "") -> ReconciledKey:
         return ReconciledKey(self._closed.key, outcome, detail[:DETAIL_CHARACTERS_MAX])

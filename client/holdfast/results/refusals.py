@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from holdfast.errors import AlreadyDone, Deadlock, InDoubt, KeyClosed, NotAcquired
+from holdfast.errors import AlreadyDone, Deadlock, InDoubt, KeyClosed, KeyHeld, NotAcquired
 from holdfast.protocol.decoding import ReceivedProblem, decode_response
 from holdfast.protocol.key_validation import describe_keys
 from holdfast.results.closed import Closure
@@ -33,7 +33,7 @@ def build_acquire_error(
     if code in HELD_CODES:
         holders = parse_holders(problem.holders or ())
         blocker = _describe_blocker(code, holders, problem.holder_count or len(holders))
-        return NotAcquired(
+        return KeyHeld(
             f"{describe_keys(keys)} was not acquired: {blocker}",
             keys=keys,
             code=code,
@@ -49,7 +49,8 @@ def build_acquire_error(
         remedy = PENDING_REMEDY if closed is not None and closed.by == "pending" else DOUBT_REMEDY
         return InDoubt(f"{describe_doubt(keys, closed)}; {remedy}", keys=keys, closed=closed)
     if closed is None:  # the node gave no details
-        return NotAcquired(f"{describe_keys(keys)} was not acquired: {code}", keys=keys, code=code)
+        kind = KeyHeld if code == Code.CLOSED else NotAcquired
+        return kind(f"{describe_keys(keys)} was not acquired: {code}", keys=keys, code=code)
     if code == Code.ALREADY_DONE and closed.error is None:
         return AlreadyDone(f"{closed.key!r} is done already", keys=keys, closed=closed)
     if code in (Code.ALREADY_DONE, Code.DECLINED):

@@ -100,6 +100,20 @@ export class Pending extends HoldfastError {
   }
 }
 
+/**
+ * Return whether `error` means: deliver the message again; that is safe. Pause first, because the cause may last.
+ *
+ * It says nothing of what your own code did before the call that threw.
+ * `LockLost` does not count, because it ends work that has begun.
+ */
+export function isTryAgain(error: unknown): boolean {
+  if (error instanceof AlreadyDone || error instanceof InDoubt) return false;
+  if (error instanceof Refused && error.code === "limit_reached") return true;
+  return [NotAcquired, Unreachable, UnknownOutcome, ClusterReplaced, RecordsLost, Sealed].some(
+    (kind) => error instanceof kind,
+  );
+}
+
 // A minifier renames classes, but these names are logged, stored and compared.
 for (const [value, kind] of Object.entries({
   AlreadyDone,

@@ -15,6 +15,7 @@ export {
   Deadlock,
   HoldfastError,
   InDoubt,
+  isTryAgain,
   LockLost,
   NotAcquired,
   PayloadMismatch,

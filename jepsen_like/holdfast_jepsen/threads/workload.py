@@ -556,7 +556,7 @@ class _Run:
         reached = self.report.reached
         may_meet_old_session = reached["outage"] or reached["pause"]
         is_alone = self.callers[key] == 1 and not may_meet_old_session
-        if type(error) is holdfast.NotAcquired and is_alone:
+        if isinstance(error, holdfast.KeyHeld) and is_alone:
             self.report.violations.append(f"{key} was refused to its only caller: {error}")
         has_fault = self.network.fault_chance or any(map(reached.get, (*FAULTS, "interrupt")))
         is_declined = isinstance(error, Declined) and is_alone and not has_fault

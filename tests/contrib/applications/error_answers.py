@@ -15,10 +15,9 @@ ERRORS = {
 }
 ANSWERS = (
     dict.fromkeys(ERRORS, UNKNOWN)
-    | dict.fromkeys(("NotAcquired", "AlreadyDone", "KeyClosed", "Deadlock"), BUSY)
-    | dict.fromkeys(
-        ("Unreachable", "UnknownOutcome", "RecordsLost", "ClusterReplaced", "Sealed"), UNAVAILABLE
-    )
+    | dict.fromkeys(("NotAcquired", "AlreadyDone", "KeyHeld", "KeyClosed", "Deadlock"), BUSY)
+    | dict.fromkeys(("TryAgain", "Unreachable", "UnknownOutcome", "SessionLost"), UNAVAILABLE)
+    | dict.fromkeys(("LimitReached", "RecordsLost", "ClusterReplaced", "Sealed"), UNAVAILABLE)
 )
 
 

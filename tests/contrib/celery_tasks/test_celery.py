@@ -188,7 +188,7 @@ def test_task_is_not_requeued_when_its_own_code_raises_not_acquired_for_another_
     celery: Running,
 ) -> None:
     def wants_another(_task: Any) -> None:
-        raise holdfast.NotAcquired("of another lock", keys=("other",))
+        raise holdfast.KeyHeld("of another lock", keys=("other",))
 
     for _ in range(2):
         with pytest.raises(holdfast.NotAcquired, match="of another lock"):

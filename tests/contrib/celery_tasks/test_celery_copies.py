@@ -92,7 +92,7 @@ def test_only_the_same_task_id_counts_as_a_copy(payments, task_id):
     with run_original(payments, task_id):
         assert deliver(payments, task_id) is Retry
         for other in (task_id[:-1], f"{task_id}2", "id (thread"):
-            assert deliver(payments, other) is holdfast.NotAcquired
+            assert deliver(payments, other) is holdfast.KeyHeld
 
 
 def test_copy_finishes_the_work_after_its_original_has_lost_the_key(payments, locks):
@@ -106,7 +106,7 @@ def test_copy_finishes_the_work_after_its_original_has_lost_the_key(payments, lo
 def test_copy_fails_at_the_bound_on_its_requeues(payments):
     payments.define(OnceTask)
     with run_original(payments):
-        assert deliver(payments, "id", **{WAITS_HEADER: contrib.WAITS_MAX}) is holdfast.NotAcquired
+        assert deliver(payments, "id", **{WAITS_HEADER: contrib.WAITS_MAX}) is holdfast.KeyHeld
 
 
 @pytest.mark.parametrize("wait", [0, 0.05])
@@ -117,7 +117,7 @@ def test_holder_without_a_task_id_uses_up_the_attempts_and_keeps_the_expiry(paym
         assert deliver(payments, "id", expires=expires) is Retry
         (sent,) = payments.published
         assert (sent["expires"], sent["headers"]) == (expires, {ATTEMPTS_HEADER: 1})
-        assert deliver(payments, "id", **sent["headers"]) is holdfast.NotAcquired
+        assert deliver(payments, "id", **sent["headers"]) is holdfast.KeyHeld
 
 
 def test_copy_counts_as_an_ordinary_duplicate_if_the_holder_cannot_be_read(payments, monkeypatch):
@@ -133,4 +133,4 @@ def test_copy_counts_as_an_ordinary_duplicate_if_the_holder_cannot_be_read(payme
 def test_copy_of_a_locked_task_uses_up_its_attempts_because_it_would_run_again(payments):
     payments.define(LockedTask, lock_attempts_max=0)
     with run_original(payments):
-        assert deliver(payments, "id") is holdfast.NotAcquired
+        assert deliver(payments, "id") is holdfast.KeyHeld

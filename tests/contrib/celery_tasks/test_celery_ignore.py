@@ -143,4 +143,4 @@ def test_message_that_meets_only_a_waiter_is_requeued(payments, locks):
 def test_message_that_meets_its_own_id_fails_visibly_after_its_last_requeue(payments):
     payments.define(LockedTask, lock_when_held="ignore", lock_attempts_max=0)
     with run_original(payments):
-        assert deliver(payments, "id") is holdfast.NotAcquired
+        assert deliver(payments, "id") is holdfast.KeyHeld

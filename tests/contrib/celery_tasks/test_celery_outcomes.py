@@ -227,7 +227,7 @@ def test_nested_task_call_on_a_held_lock_raises_without_requeueing_the_outer_tas
     payments.define(kind)
     payments.body.side_effect = lambda task: task("2", 500)
     with locks.client() as client, client.lock("payments/2"):
-        assert payments.deliver() is holdfast.NotAcquired
+        assert payments.deliver() is holdfast.KeyHeld
     assert payments.published == []
 
 
@@ -263,7 +263,7 @@ def test_once_task_options_select_the_compared_arguments_and_limit_the_results_l
         (lambda task: str(task.retry(throw=False)), Retry, "found"),
         (Ignore, Ignore, "found"),
         (SoftTimeLimitExceeded, SoftTimeLimitExceeded, "found"),
-        (holdfast.NotAcquired("a nested lock"), holdfast.NotAcquired, "found"),
+        (holdfast.KeyHeld("a nested lock"), holdfast.KeyHeld, "found"),
         (holdfast.LockLost("a nested lock"), holdfast.LockLost, "found"),
         (lambda _: iter([]), holdfast.ResultNotStorable, "found"),
     ],

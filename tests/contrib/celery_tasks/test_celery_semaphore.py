@@ -126,7 +126,7 @@ def test_task_without_a_permit_returns_to_the_queue_and_calls_once(
     partner: Partner, redis_url: str, tmp_path: Path
 ) -> None:
     with run_worker(RECIPE.replace("wait=10", "wait=0.05"), tmp_path, redis_url, partner) as log:
-        block_until(lambda: partner.calls == 3 and "NotAcquired" in log.read_text())
+        block_until(lambda: partner.calls == 3 and "KeyHeld" in log.read_text())
         finish_orders(partner, log)
     assert partner.calls_max == 3
 

@@ -127,9 +127,9 @@ async def test_held_done_and_repeated_keys_leave_the_batch_and_get_their_own_ans
             await grant.complete("result", retain=3600)
         held, done, *rest = await call_together(attempt, ["held", "done", "a", "twice", "twice"])
     assert list(map(len, batches)) == [5]
-    assert type(held) is holdfast.NotAcquired
+    assert type(held) is holdfast.KeyHeld
     assert type(done) is holdfast.AlreadyDone
-    assert [type(each) is holdfast.NotAcquired for each in rest] == [False, False, True]
+    assert [type(each) is holdfast.KeyHeld for each in rest] == [False, False, True]
 
 
 @pytest.fixture

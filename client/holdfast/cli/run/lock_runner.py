@@ -329,10 +329,7 @@ def report_error(error: holdfast.HoldfastError) -> int:
     code = print_error_and_get_exit_code(error)
     if code != exit_codes.CONFLICT:
         return code
-    is_temporary = isinstance(
-        error,
-        holdfast.LimitReached | holdfast.ClusterReplaced | holdfast.RecordsLost | holdfast.Sealed,
-    )
+    is_temporary = isinstance(error, holdfast.Refused) and isinstance(error, holdfast.TryAgain)
     return exit_codes.UNREACHABLE if is_temporary else exit_codes.USAGE
 
 

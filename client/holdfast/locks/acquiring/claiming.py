@@ -11,7 +11,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.errors import NotAcquired
+from holdfast.errors import KeyHeld
 from holdfast.protocol.key_validation import describe_keys
 from holdfast.runtime.logs import log
 
@@ -28,7 +28,7 @@ UNRELEASED_MESSAGE: Final = (
 async def wait_for_lost_locks(
     steps: AcquireSteps, call: AcquireCall, claim: Claim, started_at: float
 ) -> None:
-    """Return once no claim is known to be in the way of `claim`. Raise `NotAcquired` if the wait of `call` ends first."""
+    """Return once no claim is known to be in the way of `claim`. Raise `KeyHeld` if the wait of `call` ends first."""
     obstacle = None
     if claim.surplus is not None:
         (given_back, obstacle), claim.surplus = claim.surplus, None
@@ -63,7 +63,7 @@ async def _wait_for_end(
                 log.error("%s", message)
             if now >= started_at + wait:
                 code = wire.Code.WAIT_TIMEOUT if wait > 0 else wire.Code.HELD
-                raise NotAcquired(message, keys=call.keys, code=code)
+                raise KeyHeld(message, keys=call.keys, code=code)
             with contextlib.suppress(TimeoutError):
                 async with clock.timeout(min(started_at + wait - now, ttl)):
                     await asyncio.wait([ended])

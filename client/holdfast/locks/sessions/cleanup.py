@@ -16,7 +16,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
-from holdfast.errors import UnknownOutcome, Unreachable
+from holdfast.errors import UnknownOutcome, Unreachable, name_error_class
 from holdfast.locks.sessions.lease_keeper import fail_over_and_back_off
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import decode_problem
@@ -60,7 +60,7 @@ def build_release(hold: ClientHold) -> bodies.ReleaseBody | bodies.CompleteBody:
         return bodies.ReleaseBody(hold.token, hold.session.id)
     error = None
     is_reported = hold.outcome == "unclean" or (hold.is_attempt and hold.outcome != "unused")
-    name = hold.error_name or getattr(hold.error_type, "__name__", None)
+    name = hold.error_name or (name_error_class(hold.error_type) if hold.error_type else None)
     if is_reported and name:
         error = wire.to_error_label(name).strip() or None  # the store refuses a blank name
     return bodies.ReleaseBody(hold.token, hold.session.id, hold.outcome, error)

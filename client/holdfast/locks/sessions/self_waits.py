@@ -28,7 +28,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from holdfast.errors import NotAcquired
+from holdfast.errors import KeyHeld
 from holdfast.locks.options import AttemptOptions
 from holdfast.locks.sessions.context_holds import is_in_context
 from holdfast.locks.sessions.holds import describe_holder
@@ -57,7 +57,7 @@ def raise_if_self_deadlock(
     holder: object,
     settings: Settings,
 ) -> None:
-    """Raise `NotAcquired` if `holder` would wait for itself. `own` has its locks on `keys`, each with one of those keys."""
+    """Raise `KeyHeld` if `holder` would wait for itself. `own` has its locks on `keys`, each with one of those keys."""
     for hold, key in own.items():
         if not _is_in_the_way(hold, options, holder):
             continue
@@ -67,7 +67,7 @@ def raise_if_self_deadlock(
         if options.wait_seconds and (is_surprising or not is_in_context(hold)):
             log.warning("the wait was skipped: %s", message)  # `acquire_lock` only returns False
         shown = Holder(hold.token, None, settings.shown_owner, hold.response.mode, hold.remaining())
-        raise NotAcquired(message, keys=keys, code="held", holders=(shown,))
+        raise KeyHeld(message, keys=keys, code="held", holders=(shown,))
 
 
 def _is_in_the_way(hold: ClientHold, options: LockOptions, holder: object) -> bool:

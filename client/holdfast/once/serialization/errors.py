@@ -20,6 +20,7 @@ from enum import Enum
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, Final
 
+from holdfast.errors import name_error_class
 from holdfast.once.serialization.annotations import evaluate_field_hints, evaluate_function_hint
 from holdfast.once.serialization.error_values import ValueWriter, read_value
 from holdfast.once.serialization.pydantic_models import cache_by_class
@@ -68,7 +69,7 @@ class FinalErrorCodec:
             content = _describe(error)
         content["classes"] = list(names)
         explicit = [name for name, each in self._classes_by_name.items() if each in listed[:1]]
-        name = explicit[0] if explicit else _shorten(kind.__name__, NAME_BYTES_MAX)
+        name = explicit[0] if explicit else _shorten(name_error_class(kind), NAME_BYTES_MAX)
         start = f"{ERROR_RESULT_PREFIX}{_to_json(name)},"
         _shrink(content, RESULT_BYTES_MAX - len(start.encode()) - len("]}"))
         return start + _to_json(content) + "]}"

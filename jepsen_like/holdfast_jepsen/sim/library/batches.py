@@ -204,7 +204,7 @@ class _Batch:
         await self._occupy("stuck", 2 * LONG)
         stuck = asyncio.gather(*(pay("stuck", n) for n in range(4)), return_exceptions=True)
         await asyncio.gather(*(pay("moving", n) for n in range(12)))
-        expect("the ends behind a stuck key", {*map(type, await stuck)}, {holdfast.NotAcquired})
+        expect("the ends behind a stuck key", {*map(type, await stuck)}, {holdfast.KeyHeld})
 
     async def _keep_places_busy(self) -> None:
         """Check that a holder's acquire overtakes new ones, but a stream of such acquires starves no new one."""

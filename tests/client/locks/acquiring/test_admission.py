@@ -85,7 +85,7 @@ async def test_default_wait_of_once_outlasts_a_moving_line_but_a_chosen_wait_doe
     assert await shop.run(patient(*each) for each in calls) == list(range(48))
     if customers == 1:
         endings = asyncio.gather(*(limited(*each) for each in calls), return_exceptions=True)
-        assert set(map(type, await shop.cluster.run(endings))) == {int, holdfast.NotAcquired}
+        assert set(map(type, await shop.cluster.run(endings))) == {int, holdfast.KeyHeld}
 
 
 async def test_default_wait_of_once_ends_behind_a_holder_that_never_releases(shop):
@@ -96,7 +96,7 @@ async def test_default_wait_of_once_ends_behind_a_holder_that_never_releases(sho
     await shop.other.acquire_lock("customer")
     began = shop.cluster.now()
     endings = asyncio.gather(*map(work, range(100)), return_exceptions=True)
-    assert set(map(type, await shop.cluster.run(endings))) == {holdfast.NotAcquired}
+    assert set(map(type, await shop.cluster.run(endings))) == {holdfast.KeyHeld}
     assert 30 <= shop.cluster.now() - began < 65
 
 
@@ -216,7 +216,7 @@ async def test_wait_that_ends_in_the_line_is_refused_on_time_after_a_few_request
     began, shop.sent = shop.cluster.now(), []
     endings = await shop.run(shop.cycle("hot", wait=3) for _ in range(100))
     assert {(type(error), error.code) for error, _ in endings} == {
-        (holdfast.NotAcquired, "wait_timeout")
+        (holdfast.KeyHeld, "wait_timeout")
     }
     assert all(3 <= at - began < 3.2 for _, at in endings)
     assert all(error.holders for error, _ in endings)
