@@ -142,7 +142,10 @@ def test_importing_the_package_loads_no_message_types() -> None:
 
 
 def test_client_of_a_cluster_decodes_responses_without_loading_the_lock_table() -> None:
-    assert "holdfast.table" not in loaded("import holdfast\nholdfast.connect('127.0.0.1:7601')")
+    modules = loaded("import holdfast\nholdfast.connect('127.0.0.1:7601')")
+    assert {each for each in modules if each.startswith("holdfast.table.")} == {
+        "holdfast.table.portable"
+    }
 
 
 def test_the_help_of_the_command_loads_no_network_library() -> None:

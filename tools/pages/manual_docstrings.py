@@ -24,12 +24,14 @@ class ImportedDocstrings(griffe.Extension):
     def on_package(self, *, pkg: griffe.Module, **kwargs: Any) -> None:
         if pkg.name != "holdfast":
             return
-        for module in (pkg["client"], *pkg["blocking"].modules.values()):
+        for module in (pkg["api.asynchronous"], *pkg["api.blocking"].modules.values()):
             for member in _walk(module):
                 is_callable = member.is_class or member.is_function or "property" in member.labels
                 if is_callable and member.docstring is not None:
                     member.docstring.value = _import_docstring(member.path)
-        _refer_to_blocking_twins(pkg["client.AsyncClient"], pkg["blocking.client.Client"])
+        _refer_to_blocking_twins(
+            pkg["api.asynchronous.AsyncClient"], pkg["api.blocking.client.Client"]
+        )
 
 
 class ValuesOfDefaults(griffe.Extension):
