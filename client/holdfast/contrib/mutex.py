@@ -11,8 +11,8 @@ import time
 from typing import Final, Unpack
 
 from holdfast.api.blocking import BlockingGrant, BlockingLock, Client
+from holdfast.api.blocking.lock import BlockingEntry
 from holdfast.errors import Deadlock, KeyHeld, NotAcquired
-from holdfast.locks.lock import LockEntry
 from holdfast.locks.options import HoldKeywords
 from holdfast.runtime.blocks import GuardedBlock
 from holdfast.runtime.clock import BootClock
@@ -36,7 +36,7 @@ _HELD_CODES: Final = (Code.HELD, Code.WAIT_TIMEOUT)
 """The codes of `NotAcquired` which mean that somebody has the lock, and not that its key is closed."""
 
 
-class Mutex(GuardedBlock[LockEntry]):
+class Mutex(GuardedBlock[BlockingEntry]):
     """An exclusive lock on one key, with the interface of `threading.Lock`.
 
     Any thread may release it, and the thread that acquired it may wait for it again. Until an acquire is released, the same
@@ -116,17 +116,17 @@ class Mutex(GuardedBlock[LockEntry]):
         """Wait for the lock without limit, and return its grant."""
         return self._acquire_until(math.inf)
 
-    def _find_use(self) -> LockEntry | None:
+    def _find_use(self) -> BlockingEntry | None:
         """Return the unreleased acquire. Unlike a lock object's `release`, that of a mutex is open to a refused caller."""
         return self._lock._find_unreleased_acquire()  # noqa: SLF001 - a lock's interface for its adapter
 
-    def _end_use(self, use: LockEntry | None, error: BaseException | None) -> None:
+    def _end_use(self, use: BlockingEntry | None, error: BaseException | None) -> None:
         """Release the lock. A loss raises `LockLost`, unless the block has raised another exception."""
         if use is None:
             raise RuntimeError("the mutex cannot be released, because it is not acquired")
         self._lock._end_use(use, error)  # noqa: SLF001 - as above
 
-    def _finish_use(self, use: LockEntry, error: BaseException | None) -> None:
+    def _finish_use(self, use: BlockingEntry, error: BaseException | None) -> None:
         self._lock._finish_use(use, error)  # noqa: SLF001 - as above
 
     def _acquire_until(self, deadline: float) -> BlockingGrant:

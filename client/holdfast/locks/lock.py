@@ -66,7 +66,6 @@ class LockEntry:
         "calling_task",
         "cancelling_before",
         "claim",
-        "driver",
         "has_cancelled",
         "hold",
         "is_block",
@@ -76,8 +75,6 @@ class LockEntry:
     )
 
     hold: ClientHold
-    driver: Any
-    """The driver of a blocking client."""
     task: asyncio.Task[object]
     cancelling_before: int
 
@@ -120,27 +117,24 @@ class LockEntry:
             self.has_cancelled = True
             self.task.cancel("the lock was lost")
 
+    def list_in_context(self) -> None:
+        """List this block in the caller's context, where its exit finds it. Only a lock object that may be shared needs that."""
+        listed = _listed.get()[:LISTED_ENTRIES_MAX]
+        earlier = [each for each in listed if each() not in (None, self)]
+        _listed.set((weakref.ref(self), *earlier))
 
-def _list_in_context(entry: LockEntry) -> LockEntry:
-    earlier = [each for each in _listed.get()[:LISTED_ENTRIES_MAX] if each() not in (None, entry)]
-    _listed.set((weakref.ref(entry), *earlier))
-    return entry
 
-
-class SharableLock(ActsWhenUsed):
+class SharableLock[E: LockEntry](ActsWhenUsed):
     """The base class of the blocking and asynchronous lock objects, which any number of tasks and threads may share."""
 
-    _entries: dict[LockEntry, None]
+    _entry_type: type[E]
+    _entries: dict[E, None]
     _keys: tuple[str, ...]
     _options: LockOptions
     _prune_at = 0
     _has_refused = False
 
-    def _begin_block(self) -> LockEntry:
-        """Create the use of a block. If the object may be shared, list it in the caller's context, where its exit finds it."""
-        return _list_in_context(LockEntry()) if self._is_used else LockEntry()
-
-    def _find_entry(self, find_caller: Callable[[], object]) -> LockEntry | None:
+    def _find_entry(self, find_caller: Callable[[], object]) -> E | None:
         """Return the use that the caller's block ends: its own innermost one, or else the oldest, begun on another thread."""
         # The copy is counted again, because another thread may enter meanwhile.
         if len(self._entries) == 1 and len(entries := [*self._entries]) == 1:
@@ -156,11 +150,13 @@ class SharableLock(ActsWhenUsed):
         entries.sort(key=lambda each: not (each.is_block and is_in_context(each.hold)))
         return entries[0] if entries else next(iter(list(self._entries)), None)
 
-    def _find_own_block(self, caller: object) -> LockEntry | None:
+    def _find_own_block(self, caller: object) -> E | None:
         for reference in _listed.get():
             # A blocking block may have begun in a copy of its caller's context, so an inherited one proves nothing.
             entry = reference()
-            if entry in self._entries and (entry.hold.record is None or entry.is_of(caller)):
+            if not (isinstance(entry, self._entry_type) and entry in self._entries):
+                continue
+            if entry.hold.record is None or entry.is_of(caller):
                 return entry
         for entry in reversed(list(self._entries)):
             is_own = entry.is_block and entry.is_of(caller)
@@ -176,11 +172,11 @@ class SharableLock(ActsWhenUsed):
             forks, ObjectClaims(is_exclusive=is_exclusive)
         )
 
-    def _begin_acquire(self, origin: Origin, site: CallSite | None) -> LockEntry:
+    def _begin_acquire(self, origin: Origin, site: CallSite | None) -> E:
         """Create the use of a call of `acquire()`."""
         if len(self._entries) >= self._prune_at:
             self._forget_ended_acquires()
-        return LockEntry(Claim(self._get_claims(), self._keys, origin, site))
+        return self._entry_type(Claim(self._get_claims(), self._keys, origin, site))
 
     def _forget_ended_acquires(self) -> None:
         room = ENDED_ACQUIRES_MAX
@@ -201,7 +197,7 @@ class SharableLock(ActsWhenUsed):
         for caller in origin.own:
             caller.note_grant(self._get_claims().scope, self._keys[:1])
 
-    def _prepare_release(self, origin: Origin, caller: object, *, failed: bool) -> LockEntry | None:
+    def _prepare_release(self, origin: Origin, caller: object, *, failed: bool) -> E | None:
         """Return the use that `release` ends: the caller's own newest acquire, or else a lost one, or else the oldest.
 
         Only if there is none, it is the caller's own block. Raise `RuntimeError` if the caller's acquire failed, and it has no use.
@@ -221,44 +217,48 @@ class SharableLock(ActsWhenUsed):
             entry.hold.mark_failed()
         return entry
 
-    def _reserve_own_acquire(self, claims: ObjectClaims, origin: Origin) -> LockEntry | None:
+    def _reserve_own_acquire(self, claims: ObjectClaims, origin: Origin) -> E | None:
         uses: Iterable[object]
         if self._options.mode == "exclusive":
             uses = reversed(list(self._entries))
         else:
             uses = map(operator.call, reversed(claims.list_own_uses(origin)))
         for entry in uses:
-            if not (isinstance(entry, LockEntry) and entry in self._entries):
+            if not (isinstance(entry, self._entry_type) and entry in self._entries):
                 continue
             is_own = entry.claim is not None and origin.is_among(entry.claim.acquirers)
             if is_own and entry.is_open and entry.reserve():
                 return entry
         return None
 
-    def _reserve_other_acquire(self, claims: ObjectClaims) -> LockEntry | None:
+    def _reserve_other_acquire(self, claims: ObjectClaims) -> E | None:
         """Reserve another caller's use. If other threads take the listed ones first, a newer one may be left, so look again."""
         missed: set[tuple[Claim, bool]] = set()
         while True:
             count_before = len(missed)
             for claim in claims.list_for_release():
                 entry = claim.find_entry()
-                if isinstance(entry, LockEntry) and entry in self._entries and entry.reserve():
+                if (
+                    isinstance(entry, self._entry_type)
+                    and entry in self._entries
+                    and entry.reserve()
+                ):
                     if (reentries := entry.hold.reentries) is not None:
                         others = [it for it in list(self._entries) if it is not entry and it.claim]
                         reentries.note_release_by_other(others)
                     return entry
                 # A use whose acquire has not returned yet can be missed once more, as a taken one.
-                missed.add((claim, isinstance(entry, LockEntry) and entry.is_reserved))
+                missed.add((claim, isinstance(entry, self._entry_type) and entry.is_reserved))
             if len(missed) == count_before:
                 return None
 
-    def _find_unreleased_acquire(self) -> LockEntry | None:
+    def _find_unreleased_acquire(self) -> E | None:
         """Return the oldest acquire of this process for which `release` has not been called, and an open one if there is any."""
         claims = self._get_claims()
         acquires = [it for it in list(self._entries) if it.claim and it.claim.table is claims]
         return max(acquires, key=lambda each: each.is_open, default=None)
 
-    def _find_leftover_acquire(self) -> LockEntry | None:
+    def _find_leftover_acquire(self) -> E | None:
         """Return an acquire whose release was interrupted, or else one that has ended by its grant or in the parent process."""
         acquires = [each for each in list(self._entries) if not each.is_block]
         return max(acquires, key=lambda each: each.hold.is_active and each.is_open, default=None)
@@ -281,7 +281,7 @@ class SharableLock(ActsWhenUsed):
 
 
 @detect_unawaited_calls
-class Lock[G: Grant](SharableLock):
+class Lock[G: Grant](SharableLock[LockEntry]):
     """A lock for `async with`, created by `AsyncClient.lock`.
 
     Any number of callers may share the object. Each of them acquires the lock anew.
@@ -291,6 +291,7 @@ class Lock[G: Grant](SharableLock):
         "it acquires nothing until it is entered; write `async with client.lock(key):` or "
         "`if await client.acquire_lock(key):`"
     )
+    _entry_type = LockEntry
     _queued_seconds = 0.0
     """For the lock of a decorated call: the measured time for which that call has queued before the lock was created."""
 
@@ -365,6 +366,12 @@ class Lock[G: Grant](SharableLock):
         if entry is None:
             raise RuntimeError("the lock was not entered")
         await self.__aexit__(None, None, None, entry)
+
+    def _begin_block(self) -> LockEntry:
+        entry = LockEntry()
+        if self._is_used:
+            entry.list_in_context()
+        return entry
 
     async def __aenter__(
         self,

@@ -24,9 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast.api.blocking.grant import BlockingGrant
-    from holdfast.api.blocking.lock import BlockingLock
+    from holdfast.api.blocking.lock import BlockingEntry, BlockingLock
     from holdfast.api.blocking.loop_thread import LoopThread
-    from holdfast.locks.lock import LockEntry
     from holdfast.locks.options import HoldKeywords
 
 
@@ -79,7 +78,7 @@ class BlockingElection(NotACondition):
         )
 
 
-class BlockingCampaign(NotACondition, GuardedBlock["LockEntry"]):
+class BlockingCampaign(NotACondition, GuardedBlock["BlockingEntry"]):
     """A context manager that waits for leadership on entry and resigns on exit."""
 
     _truth_remedy = CAMPAIGN_REMEDY
@@ -96,13 +95,13 @@ class BlockingCampaign(NotACondition, GuardedBlock["LockEntry"]):
             self._lock.__exit__(type(error), error, None)
             raise
 
-    def _find_use(self) -> LockEntry | None:
+    def _find_use(self) -> BlockingEntry | None:
         return self._lock._find_use()  # noqa: SLF001 - a campaign's block is that of its lock
 
-    def _end_use(self, use: LockEntry | None, error: BaseException | None) -> None:
+    def _end_use(self, use: BlockingEntry | None, error: BaseException | None) -> None:
         self._lock._end_use(use, error)  # noqa: SLF001 - as above
 
-    def _finish_use(self, use: LockEntry, error: BaseException | None) -> None:
+    def _finish_use(self, use: BlockingEntry, error: BaseException | None) -> None:
         self._lock._finish_use(use, error)  # noqa: SLF001 - as above
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast.api.blocking.lock import driver_and_holder
 from holdfast.locks.acquiring.flows import (
     Acquire,
     Complete,
@@ -63,7 +62,8 @@ class LockScope:
     ) -> ClientHold:
         """Acquire a lock during `run`, after releasing any lock that this scope already holds."""
         self.leave(None)
-        self._driver, holder = driver_and_holder(client)
+        self._driver = client._ensure_loop_thread().driver  # noqa: SLF001 - the client's interface for its locks
+        holder = client._thread_holder()  # noqa: SLF001 - as above
         self._hold = hold = self._driver.acquire(keys, options, holder, self)
         self.grant = hold.find_grant(self)
         return hold

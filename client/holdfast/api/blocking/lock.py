@@ -2,11 +2,14 @@
 
 A thread cannot be cancelled. If the lock is lost, `on_lost` is called, `grant.remaining()` is 0.0, `grant.guard` and
 `grant.progress` raise, and leaving the block raises `LockLost`.
+
+Invariant: no call follows the grant, not even `cast`, until the lock's caller has it. A signal handler may raise whenever a Python
+function starts or a C function returns, and would strand the lock. A return from one Python function to another runs no handler.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Never, Protocol
+from typing import TYPE_CHECKING, Any, Never, Protocol
 
 from holdfast.api.blocking.calling_task import (
     acts_for_task,
@@ -37,16 +40,36 @@ class LockClientProtocol(Protocol):
     def _find_caller(self) -> object: ...
 
 
-def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, ThreadHolderIdentity]:
-    """Return the `BlockingDriver` that sends the client's requests, and the object that identifies this thread as a lock holder."""
-    return client._ensure_loop_thread().driver, client._thread_holder()  # noqa: SLF001 - the client's interface for its locks
+class BlockingEntry(LockEntry):
+    """One use of a blocking lock object: a `with` block, or a call of `acquire()` and its release."""
+
+    __slots__ = ("driver",)
+
+    driver: BlockingDriver
+    """The driver that has acquired the lock, and must release it."""
+
+    def acquire(
+        self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
+    ) -> Any:
+        """Acquire `keys` for this use, and return its grant. The mode of the lock decides which class the grant has."""
+        self.driver = client._ensure_loop_thread().driver  # noqa: SLF001 - the client's interface for its locks
+        holder = client._thread_holder()  # noqa: SLF001 - as above
+        self.hold = hold = self.driver.acquire(keys, options, holder, self)
+        if self.is_block:
+            self.block_caller = hold.caller
+        # This repeats `hold.find_grant`, because no call may follow the grant.
+        reentries = hold.reentries
+        if reentries is not None and self in reentries.grants:
+            return reentries.grants[self]
+        return hold.grant
 
 
 @share_docstring(Lock)
-class BlockingLock[G: Grant](SharableLock, GuardedBlock[LockEntry]):
+class BlockingLock[G: Grant](SharableLock[BlockingEntry], GuardedBlock[BlockingEntry]):
     """A lock for `with`, created by `Client.lock`."""
 
     _truth_remedy = "it acquires nothing until it is entered; write `with client.lock(key):` or `if client.acquire_lock(key):`"
+    _entry_type = BlockingEntry
 
     def __init__(
         self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
@@ -70,7 +93,9 @@ class BlockingLock[G: Grant](SharableLock, GuardedBlock[LockEntry]):
         origin = find_blocking_origin()
         try:
             options = override_wait(self._options, wait)
-            return self.__enter__(self._begin_acquire(origin, find_blocking_call_site()), options)
+            entry = self._begin_acquire(origin, find_blocking_call_site())
+            self._is_used = True
+            return self._enter(entry, options)
         except BaseException:
             self._note_refusal(origin)
             raise
@@ -85,28 +110,23 @@ class BlockingLock[G: Grant](SharableLock, GuardedBlock[LockEntry]):
     def _find_caller(self) -> object:
         return self._client._find_caller()  # noqa: SLF001 - the client's interface for its locks
 
-    def __enter__(
-        self,
-        entry: LockEntry | None = None,
-        options: LockOptions | None = None,
-    ) -> G:
-        entry = entry or self._begin_block()
+    def __enter__(self) -> G:
+        entry = BlockingEntry()
+        if self._is_used:
+            entry.list_in_context()
         self._is_used = True
-        entry.driver, holder = driver_and_holder(self._client)
-        entry.hold = entry.driver.acquire(self._keys, options or self._options, holder, entry)
-        self._entries[entry] = None
-        if entry.is_block:
-            entry.block_caller = entry.hold.caller
-        # No call may follow the grant, not even `cast`: a signal handler that raises in it would strand the lock.
-        reentries = entry.hold.reentries
-        if reentries is not None and entry in reentries.grants:
-            return reentries.grants[entry]  # type: ignore[no-any-return]  # as below
-        return entry.hold.grant  # type: ignore[no-any-return]  # the mode of the lock decides which class it has
+        return self._enter(entry, self._options)
 
-    def _find_use(self) -> LockEntry | None:
+    def _enter(self, entry: BlockingEntry, options: LockOptions) -> G:
+        """Acquire the lock for `entry`, and record that use for the exit or the release."""
+        grant: G = entry.acquire(self._client, self._keys, options)
+        self._entries[entry] = None
+        return grant
+
+    def _find_use(self) -> BlockingEntry | None:
         return self._find_entry(self._find_caller)
 
-    def _end_use(self, use: LockEntry | None, error: BaseException | None) -> None:
+    def _end_use(self, use: BlockingEntry | None, error: BaseException | None) -> None:
         if use is None:
             raise RuntimeError("the lock was not entered")
         del self._entries[use]
@@ -114,11 +134,11 @@ class BlockingLock[G: Grant](SharableLock, GuardedBlock[LockEntry]):
             self._forget_refusal(find_blocking_origin())
         use.driver.exit_block(use.hold, use, error)
 
-    def _finish_use(self, use: LockEntry, error: BaseException | None) -> None:
+    def _finish_use(self, use: BlockingEntry, error: BaseException | None) -> None:
         self._entries.pop(use, None)
         use.driver.finish_release(use.hold, use, error)
 
-    def _leave(self, entry: LockEntry | None, error: BaseException | None) -> None:
+    def _leave(self, entry: BlockingEntry | None, error: BaseException | None) -> None:
         """End a use that the caller has chosen, as the exit of a block would."""
         try:
             self._end_use(entry, error)

@@ -9,26 +9,24 @@ from holdfast.api.blocking.lock import BlockingLock
 from holdfast.locks.transactions import keeping
 
 if TYPE_CHECKING:
+    from holdfast.api.blocking.lock import BlockingEntry
     from holdfast.locks.grant import Grant
-    from holdfast.locks.lock import LockEntry
     from holdfast.locks.options import LockOptions
 
 
 class BlockingTransactionLock[G: Grant](BlockingLock[G]):
     """A blocking lock that lasts until its block and its database transaction have ended."""
 
-    def __enter__(
-        self,
-        entry: LockEntry | None = None,
-        options: LockOptions | None = None,
-    ) -> G:
-        self._is_used = True
-        entry = entry or self._begin_block()
+    def __enter__(self) -> G:
+        self._is_used = True  # so even the first block is listed in its context
+        return super().__enter__()
+
+    def _enter(self, entry: BlockingEntry, options: LockOptions) -> G:
         client = cast("keeping.KeepingClient", self._client)
-        block = keeping.KeepingBlock(client, options or self._options, is_async=False)
+        block = keeping.KeepingBlock(client, options, is_async=False)
         options = run_flow(block.prepare(self._keys), self._client)
         try:
-            grant = super().__enter__(entry, options)
+            grant = super()._enter(entry, options)
             block.begin(entry.hold, entry)
         except BaseException as error:
             if entry in self._entries:
@@ -36,7 +34,7 @@ class BlockingTransactionLock[G: Grant](BlockingLock[G]):
             raise
         return grant
 
-    def _end_use(self, use: LockEntry | None, error: BaseException | None) -> None:
+    def _end_use(self, use: BlockingEntry | None, error: BaseException | None) -> None:
         try:
             if use is not None:
                 run_flow(keeping.release_lenders(use.hold, use), self._client)
