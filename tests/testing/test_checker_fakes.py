@@ -97,7 +97,7 @@ def test_failure_lists_the_shortest_story_and_restores_every_patch(hf: holdfast.
     assert vars(hf) is state
     assert dict(vars(Provider)) == methods
     assert function.body == body
-    assert not {"build_recover_call", "build_book_call"} & vars(function).keys()
+    assert function.prepare_lookup(("o-1", AMOUNT), {}, any_digest=False).function is function
     assert not logging.getLogger("holdfast").disabled
 
 

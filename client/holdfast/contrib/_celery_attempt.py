@@ -65,9 +65,9 @@ class TaskFunction(OnceFunction):
         """Map parameter names to arguments. Attach a pydantic model where a key template or `payload` reads an attribute."""
         return super().bind_arguments(*self._models.prepare_arguments(args, kwargs))
 
-    def build_recover_call(self, args: _Args, kwargs: _Kwargs) -> Call:
+    def _build_recover(self, args: _Args, kwargs: _Kwargs) -> Call:
         """Return a call that runs `recover` inside the wrappers of Celery and of the task's base classes."""
-        inner = super().build_recover_call(args, kwargs)
+        inner = super()._build_recover(args, kwargs)
         recover = functools.partial(inner.function, *inner.args, **inner.kwargs)
         return Call(self._run_step, (lambda it: it.call_recover(recover), args, kwargs), {})
 

@@ -10,8 +10,8 @@ For `reconcile`, `scheduler.py` chooses the next key from the queues of `due_key
 Mistakes to avoid:
 * Changing a rule in Python only. The TypeScript client repeats the rules of `once` and of the reconciler, and workers of both
   languages share keys. Change `client/typescript/`, docs/reference/once-protocol.md and that page's test vectors together.
-* Adding a new way for a flow to call the user's code. `check_handler` wraps only `body`, `build_recover_call` and `build_book_call`
-  (`testing/checker/worker.py`). It would neither observe another call nor inject faults into it.
+* Adding a new way for a flow to call the user's code. `check_handler` sees only what `OnceFunction.build_copy` intercepts: `body`,
+  `build_recover_call` and `build_book_call`. It would neither observe another call nor inject faults into it.
 """
 
 from holdfast.once.answers import NOT_DONE, NotDone

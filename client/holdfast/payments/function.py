@@ -137,13 +137,13 @@ class PaymentFunction(OnceFunction):
 
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Build a `Call` that invokes the user's `find` callback with the handler's arguments, including default values."""
-        return self._build_find(self._bind(args, kwargs))
+        return self._intercept(self._build_find(self._bind(args, kwargs)), "lookup")
 
     def build_book_call(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], outcome: Decision
     ) -> Call:
         """Build a `Call` that invokes `book` with the handler's arguments, including default values, followed by `outcome`."""
-        return self._build_book(self._bind(args, kwargs), outcome)
+        return self._intercept(self._build_book(self._bind(args, kwargs), outcome), "book", outcome)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
         bound = self._signature.bind(*args, **kwargs)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from holdfast.once.answers import NOT_DONE
 from holdfast.payments.outcomes import Processing, Unknown
 from holdfast.protocol.idempotency import derive_attempt_key
-from holdfast.testing.checker.worker import BODY, BOOK
+from holdfast.testing.checker.interception import BODY, BOOK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

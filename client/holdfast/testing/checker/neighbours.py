@@ -15,15 +15,16 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast.payments.outcomes import Outcome
+from holdfast.testing.checker.awaiting import resolve
 from holdfast.testing.checker.findings import UnsafeHandler
 from holdfast.testing.checker.story import Story
-from holdfast.testing.checker.worker import resolve
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.testing.checker.handler import Arguments, Handler
     from holdfast.testing.checker.shop import Shop
-    from holdfast.testing.checker.worker import Arguments, Worker
+    from holdfast.testing.checker.worker import Worker
 
 _SHARED_NAME: Final = re.compile(
     r"amount|price|total|cents|currency|(?:\b|_)(?:value|sum|method|card|mandate|email|account|shop|tenant|merchant"
@@ -37,12 +38,13 @@ _FIXED_WIDTH_MIN: Final = 16
 
 async def check_neighbours(worker: Worker, shop: Shop) -> UnsafeHandler | None:
     """Return a failure if `find` reports a payment for an order after only another order has been paid."""
-    own = worker.build_arguments()
-    unrelated, longer = (_invent_order(worker, own, each) for each in (_change_id, _extend_id))
+    handler = worker.handler
+    own = handler.build_arguments()
+    unrelated, longer = (_invent_order(handler, own, each) for each in (_change_id, _extend_id))
 
     async def play(paid: Arguments, asked: Arguments) -> UnsafeHandler | None:
         await (story := Story(worker, shop)).begin()
-        paid_key, asked_key = worker.find_key(paid), worker.find_key(asked)
+        paid_key, asked_key = handler.find_key(paid), handler.find_key(asked)
         if paid_key == asked_key or await story.probe("settle", asked) is not None:
             return None
         await story.probe("call", paid)
@@ -56,7 +58,7 @@ async def check_neighbours(worker: Worker, shop: Shop) -> UnsafeHandler | None:
         if asked is unrelated and requests != story.delivery.requests:
             return None  # `find` has passed the id on, and the fake has ignored it
         return UnsafeHandler(
-            f"{worker.function.name} finds the payment of another order, so one order is never charged. "
+            f"{handler.function.name} finds the payment of another order, so one order is never charged. "
             "Send the order's id with the payment, and let find compare the whole id.",
             (
                 f"The handler is called for {paid_key!r}.",
@@ -71,9 +73,9 @@ async def check_neighbours(worker: Worker, shop: Shop) -> UnsafeHandler | None:
     return None if failure is None or await play(unrelated, own) else failure
 
 
-def _invent_order(worker: Worker, own: Arguments, change: Callable[[Any], object]) -> Arguments:
+def _invent_order(handler: Handler, own: Arguments, change: Callable[[Any], object]) -> Arguments:
     """Return the arguments of another order, whose key differs only in the last placeholder that names no shared value."""
-    paths = worker.function.templates.paths
+    paths = handler.function.templates.paths
     changed = ([each for each in paths if not _SHARED_NAME.search(each)] or paths)[-1:]
 
     def vary(value: Any, path: str) -> Any:
@@ -86,7 +88,7 @@ def _invent_order(worker: Worker, own: Arguments, change: Callable[[Any], object
             return {name: vary(each, f"{path}.{name}") for name, each in value.items()}
         return _replace_fields(value, lambda name: vary(getattr(value, name), f"{path}.{name}"))
 
-    args = tuple(map(vary, own[0], worker.parameter_names, strict=False))
+    args = tuple(map(vary, own[0], handler.parameter_names, strict=False))
     return args + own[0][len(args) :], {name: vary(each, name) for name, each in own[1].items()}
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.payments.outcomes import Declined, Paid, Reversed
-from holdfast.testing.checker.worker import BODY, BOOK
+from holdfast.testing.checker.interception import BODY, BOOK
 
 if TYPE_CHECKING:
     from holdfast.testing.checker.evidence import Evidence, Request
@@ -30,7 +30,7 @@ class Adviser:
     """Words the remedy for each rule that has several causes, from the `evidence` of one scenario."""
 
     def __init__(self, worker: Worker, evidence: Evidence) -> None:
-        self._worker = worker
+        self._worker, self._handler = worker, worker.handler
         self._evidence = evidence
 
     def explain_double_charge(self) -> str:
@@ -64,7 +64,7 @@ class Adviser:
     def explain_false_success(self) -> str:
         """Return the remedy for a success without money."""
         remedy = "Report a success only for money that is captured, and let "
-        if self._worker.is_payment:
+        if self._handler.is_payment:
             remedy += "find return Reversed for money that has come back."
         else:
             remedy += "recover return NOT_DONE if it finds nothing. Raise for a declined or pending payment."
@@ -89,8 +89,8 @@ class Adviser:
         """Return the remedy for a payment that stays open without any fault."""
         last = self._evidence.runs[-1]
         if last.name != BOOK or last.has_returned:
-            remedy = f"Let {self._worker.lookup_name} report a paid payment"
-            if not self._worker.is_payment:
+            remedy = f"Let {self._handler.lookup_name} report a paid payment"
+            if not self._handler.is_payment:
                 remedy += ", and make its booking idempotent"
             return f"{remedy}. If it reads the provider's events, let `later` store them."
         kinds = self._evidence.list_booked_kinds()
@@ -113,7 +113,7 @@ class Adviser:
         if lookup_problem:
             return lookup_problem
         send_once = "pass resend_for=0"
-        if not self._worker.is_payment:
+        if not self._handler.is_payment:
             send_once = "use `payment` with resend_for=0"
         if first.run is second.run:
             if key_problem and first.find_idempotency_key() is not None:
@@ -138,14 +138,14 @@ class Adviser:
             return "Let book undo the booking when it gets Reversed."
         if Paid in kinds:
             return self.explain_false_success()
-        if self._worker.is_payment:
+        if self._handler.is_payment:
             return "Book only in book. If the handler must book first, as for a refund, let book undo that when it gets Declined."
         return "Book only after the provider has the money. If the handler reserves the amount, leave that out of bookings."
 
     def _explain_missing_booking(self) -> str:
         if not self._evidence.runs[-1].has_returned:
             return _LIST_ONLY_UNSENT
-        if self._worker.is_payment:
+        if self._handler.is_payment:
             return "Let book itself write every Paid to the books, also after a Declined."
         return "Book the payment both in the handler and in recover."
 
@@ -167,10 +167,10 @@ class Adviser:
     def _blame_lookup(self) -> str | None:
         if not any(run.has_missed_payment() for run in self._evidence.runs):
             return None
-        admit_doubt = "return UNKNOWN" if self._worker.is_payment else "raise"
+        admit_doubt = "return UNKNOWN" if self._handler.is_payment else "raise"
         scope = "every payment, however old" if self._evidence.has_expired else "every payment"
         return (
-            f"{self._worker.lookup_name} missed a payment that the provider had. "
+            f"{self._handler.lookup_name} missed a payment that the provider had. "
             f"Let it find {scope}, or {admit_doubt} if it cannot see a request that was sent."
         )
 

@@ -29,8 +29,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from holdfast.once.answers import NotDone
 from holdfast.payments.outcomes import Unknown
+from holdfast.testing.checker.awaiting import resolve, run_blocking
 from holdfast.testing.checker.delivery import Fault
 from holdfast.testing.checker.findings import UnsafeHandler
+from holdfast.testing.checker.handler import Handler
+from holdfast.testing.checker.interception import BODY
 from holdfast.testing.checker.neighbours import check_neighbours
 from holdfast.testing.checker.shop import Shop
 from holdfast.testing.checker.story import DAYS, HOURS, MONTH, SOON, ImpossibleStory, Move, Story
@@ -40,7 +43,7 @@ from holdfast.testing.checker.watching import (
     find_sdks,
     warn_of_undiscovered_errors,
 )
-from holdfast.testing.checker.worker import BODY, Worker, resolve, run_blocking
+from holdfast.testing.checker.worker import Worker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -108,9 +111,10 @@ def check_handler(
         "ledger" if type(books).__module__.startswith("holdfast_ledger.") else "books"
     )
     with contextlib.ExitStack() as patches:
-        worker = Worker(handler, call, patches)
+        worker = Worker(Handler(handler, call))
+        patches.enter_context(worker.simulate())
         watch_provider, watch_books = (
-            Watcher(patches, functools.partial(worker.intercept, role)).watch
+            Watcher(patches, functools.partial(worker.interceptor.call_fake, role)).watch
             for role in ("provider", books_role)
         )
 
@@ -125,7 +129,7 @@ def check_handler(
         roll_back = getattr(books, "rollback", tuple)
         shop = Shop(reset_and_watch, charges, bookings, stages, roll_back, pays)
         search = _Search(worker, shop, provider, errors)
-        failure = (_run_on_new_loop if worker.is_async else run_blocking)(search.run())
+        failure = (_run_on_new_loop if worker.handler.is_async else run_blocking)(search.run())
     if failure is None and not errors:
         warn_of_undiscovered_errors(search.sdks, search.unknown)
     if failure is not None:
@@ -175,6 +179,7 @@ class _Search:
         self, worker: Worker, shop: Shop, provider: object, errors: Sequence[Exception]
     ) -> None:
         self._worker, self._shop, self._provider = worker, shop, provider
+        self._handler = worker.handler
         self.unknown = [TimeoutError("timed out"), ConnectionResetError("reset"), *errors]
         self.sdks: set[str] = set()
         self._refusals: list[Exception] = []
@@ -185,14 +190,15 @@ class _Search:
 
     async def run(self) -> UnsafeHandler | None:
         """Run the fault scenarios. Return the shortest failure among the scenarios with the fewest faults, or None if all pass."""
-        await self._worker.use_client(lambda _: None)  # from here on, the real client is closed
+        # From here on, the real client is closed.
+        await self._worker.store.use_client(lambda _: None)
         try:
             plain = await self._play_without_faults()
         except UnsafeHandler as failure:
             return failure
         # Only now, because an SDK may import its errors at its first call.
         unknown, self._refusals = find_errors(
-            (self._provider, self._worker.function.body), self.sdks
+            (self._provider, self._handler.function.body), self.sdks
         )
         self.unknown += unknown
         starts = await self._play_first_faults(plain)
@@ -207,7 +213,7 @@ class _Search:
         if self._failure is not None:
             return self._failure
         self._check_lookup_is_watched()
-        if self._worker.is_payment and self._worker.can_look:
+        if self._handler.is_payment and self._handler.can_look:
             return await check_neighbours(self._worker, self._shop)
         return None
 
@@ -223,7 +229,7 @@ class _Search:
 
     def _list_advances(self) -> list[tuple[Move, ...]]:
         """Return for each function of `later` the fault-free scenario that settles the payment up to that change."""
-        if not self._worker.can_look:
+        if not self._handler.can_look:
             return []
         advances = []
         moves = [Move()]
@@ -250,7 +256,7 @@ class _Search:
         may_be_unwatched = self._shop.has_watched_lookup or Unknown in self._shop.answer_kinds
         if self._shop.has_unwatched_lookup and not may_be_unwatched:
             raise ValueError(
-                f"{self._worker.lookup_name} finds the payment without a call of provider, so it cannot be made to fail; "
+                f"{self._handler.lookup_name} finds the payment without a call of provider, so it cannot be made to fail; "
                 "let it call a method of the fake"
             )
 
@@ -264,7 +270,7 @@ class _Search:
                 await story.play(Move())
                 state, called = _summarize(story), [each[0] for each in story.delivery.requests]
                 self._worker.has_lookup = bool(story.answer_kinds)
-                self.sdks = find_sdks(called, self._worker.function.body)
+                self.sdks = find_sdks(called, self._handler.function.body)
                 if state.points and all(each.name != BODY for each in state.points):
                     story.fail(
                         "does not send a new payment",
@@ -331,10 +337,10 @@ class _Search:
                 yield from (Fault(point, "before", error) for error in self._refusals)
 
     def _list_continuations(self, fault: Fault | None) -> Iterator[Move]:
-        can_look, is_late = self._worker.can_look, fault is not None and fault.when == "late"
+        can_look, is_late = self._handler.can_look, fault is not None and fault.when == "late"
         for action in _ACTIONS:
             if not (
-                can_look or action == "call" or (self._worker.is_payment and action != "settle")
+                can_look or action == "call" or (self._handler.is_payment and action != "settle")
             ):
                 continue
             yield Move(action, SOON)
@@ -358,7 +364,7 @@ class _Search:
 
     def _list_gaps(self, moves: Sequence[Move]) -> Iterator[Move]:
         """Yield the moves after `moves` before which the provider changes several times, so that the handler misses a status."""
-        if not self._worker.can_look:
+        if not self._handler.can_look:
             return
         changes_left = len(self._shop.later) - sum(each.wait == DAYS for each in moves)
         for changes in range(2, changes_left + 1):
@@ -371,7 +377,7 @@ class _Search:
         is_retry = move == Move("call", SOON)
         is_advance = move == Move("settle", DAYS) and bool(self._shop.later)
         # For a payment, `reconcile` decides as a call does. Only that of `once` reopens a key.
-        is_reopening = move == Move("reconcile", DAYS) and not self._worker.is_payment
+        is_reopening = move == Move("reconcile", DAYS) and not self._handler.is_payment
         is_last_look = move == Move("call", DAYS) or is_reopening
         for fault in self._list_faults(state):
             point, is_refusal = fault.point, fault.error in self._refusals

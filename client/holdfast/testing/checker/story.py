@@ -16,18 +16,20 @@ from holdfast.errors import (
 )
 from holdfast.once.answers import NOT_DONE
 from holdfast.payments.outcomes import UNKNOWN, Declined, Outcome, Paid, Processing, Reversed
+from holdfast.testing.checker.awaiting import resolve
 from holdfast.testing.checker.delivery import Delivery, Fault, Killed, Point
 from holdfast.testing.checker.evidence import Evidence, Run
 from holdfast.testing.checker.findings import UnsafeHandler, describe
+from holdfast.testing.checker.interception import BODY, BOOK
 from holdfast.testing.checker.remedies import Adviser
-from holdfast.testing.checker.worker import BODY, BOOK, resolve
 from holdfast.wire import MS_PER_SECOND, RETAIN_MS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.testing.checker.handler import Arguments
     from holdfast.testing.checker.shop import Shop
-    from holdfast.testing.checker.worker import Action, Arguments, Worker
+    from holdfast.testing.checker.worker import Action, Worker
 
 SOON: Final = 120
 """A wait in seconds that exceeds the minute that `reconcile` leaves to redelivery, but in which a request may still arrive."""
@@ -76,6 +78,7 @@ class Story:
 
     def __init__(self, worker: Worker, shop: Shop) -> None:
         self._worker, self._shop = worker, shop
+        self._handler = worker.handler
         self.steps: list[str] = []
         self._later = list(shop.later)
         self._move = Move()
@@ -120,15 +123,17 @@ class Story:
         """Run one step of the scenario, and raise `UnsafeHandler` if the step breaks a safety rule."""
         worker, shop = self._worker, self._shop
         await self._prepare(move)
-        arguments, before, late = worker.build_arguments(), self.bookings, self.late_request
+        arguments, before, late = self._handler.build_arguments(), self.bookings, self.late_request
         self.move_count += 1
         self._was_unbooked = bool(self.charges and not self.bookings)
-        self._move, self._key = move, worker.find_key(arguments)
+        self._move, self._key = move, self._handler.find_key(arguments)
         what = f"{move.action} runs" if move.action != "call" else "the handler is called"
         again = " again" if move.action == "call" and self.steps else ""
         self._tell(f"{_WAITS[move.wait]}{what}{again}.")
-        self._answer = answer = await worker.use_client(lambda client: self._act(client, arguments))
-        self.key_state = worker.cluster.read_key_state(self._key)
+        self._answer = answer = await worker.store.use_client(
+            lambda client: self._act(client, arguments)
+        )
+        self.key_state = worker.store.cluster.read_key_state(self._key)
         if self.delivery.is_dead:
             if shop.read("bookings") not in (before, self._booked_at_kill):
                 raise ImpossibleStory
@@ -167,7 +172,7 @@ class Story:
         """Call or settle the handler, and kill it before `book`. Return the answer of `find`, or None if `find` raises."""
         kill = Fault(Point("handler", BOOK, None, 1), "before")
         self._move, self._found = Move(action, fault=kill), None
-        await self._worker.use_client(lambda client: self._act(client, arguments))
+        await self._worker.store.use_client(lambda client: self._act(client, arguments))
         await self._worker.end_transactions(commits=False)
         return self._found
 
@@ -186,7 +191,7 @@ class Story:
 
     def _is_stuck(self) -> bool:
         """Return whether money has moved, and the handler leaves the payment unfinished although it has the means to finish it."""
-        if not self.charges or not self._worker.can_look:
+        if not self.charges or not self._handler.can_look:
             return False
         is_blind = self._found is UNKNOWN and (self._has_had_fault or self._has_had_loss)
         if is_blind or self._is_contradicted():
@@ -208,7 +213,7 @@ class Story:
 
     async def _play_last_moves(self) -> None:
         """Settle the payment after each remaining change at the provider, and then deliver the message a last time."""
-        if self._worker.can_look:
+        if self._handler.can_look:
             for _ in range(len(self._later)):
                 await self.play(Move("settle", DAYS))
             if self._has_news:
@@ -230,18 +235,18 @@ class Story:
             await self._lose_records()
 
     def _note_expiry(self) -> None:
-        if self._worker.cluster.read_key_state(self._key) is not None:
+        if self._worker.store.cluster.read_key_state(self._key) is not None:
             raise ImpossibleStory
         self._is_lost = self._has_had_loss = self._evidence.has_expired = True
         self._tell("the key's record expires, as it does when `retain` has passed.")
 
     async def _lose_records(self) -> None:
         worker = self._worker
-        worker.lose_records()
+        worker.store.lose_records()
         self._is_lost = self._has_had_loss = True
         self._tell("the store loses its records, as in a restore.")
         if not worker.has_lookup:  # a lookup must also cover a loss that nobody notices
-            await worker.use_client(
+            await worker.store.use_client(
                 lambda it: it.start_verification(reason="lost", operator="test")
             )
 
@@ -263,16 +268,15 @@ class Story:
     async def _act(self, client: Any, arguments: Arguments) -> object:
         worker, move = self._worker, self._move
         answer: object = NOT_DONE
-        worker.delivery = self.delivery = Delivery(move.fault, self)
-        self._error, limit = None, asyncio.timeout(MOVE_SECONDS_MAX) if worker.is_async else None
-        try:
-            async with limit or contextlib.nullcontext():
-                answer = await worker.act(client, move.action, arguments)
-        except (Killed, Exception) as error:  # noqa: BLE001 - the story tells and judges it
-            self._error = error if isinstance(error, Exception) else None
-        finally:
-            worker.delivery = None
-        if worker.cluster.held():
+        self.delivery, self._error = Delivery(move.fault, self), None
+        limit = asyncio.timeout(MOVE_SECONDS_MAX) if self._handler.is_async else None
+        with worker.interceptor.report_to(self.delivery):
+            try:
+                async with limit or contextlib.nullcontext():
+                    answer = await worker.act(client, move.action, arguments)
+            except (Killed, Exception) as error:  # noqa: BLE001 - the story tells and judges it
+                self._error = error if isinstance(error, Exception) else None
+        if worker.store.cluster.held():
             raise ValueError(
                 "the handler has left a key held; call check_handler outside a transaction"
             )
@@ -342,7 +346,7 @@ class Story:
             return
         self._evidence.note_call(point, self.bookings, has_charged=has_charged)
         if is_provider and not has_booked:
-            self._shop.has_watched_lookup |= point.inside == self._worker.lookup_name
+            self._shop.has_watched_lookup |= point.inside == self._handler.lookup_name
             if point.inside == BODY:
                 self._note_send(point)
                 self._is_unfound = False
@@ -379,7 +383,7 @@ class Story:
         elif isinstance(result, Outcome) and self._sent and self._sent[1] == self.charges:
             self._compare_outcomes(self._sent[0], result)
         self._was_reversed |= isinstance(result, Reversed)
-        if point.name == self._worker.lookup_name:
+        if point.name == self._handler.lookup_name:
             self._found = result
             self.answer_kinds.append(type(result))
             self._shop.answer_kinds.add(type(result))
@@ -495,7 +499,7 @@ class Story:
 
     def _judge_answer(self, answer: object) -> None:
         shop = self._shop
-        if self._worker.is_payment:
+        if self._handler.is_payment:
             is_success = isinstance(answer, Paid)
             is_decline = isinstance(answer, Declined | Reversed)
         else:
@@ -516,7 +520,7 @@ class Story:
     def fail(self, problem: str, remedy: str = "") -> NoReturn:
         """Raise `UnsafeHandler` with the steps so far."""
         state = f"charges() is {self.charges}, and bookings() is {self.bookings}"
-        text = f"{self._worker.function.name} {problem}: {state}. {remedy}".rstrip()
+        text = f"{self._handler.function.name} {problem}: {state}. {remedy}".rstrip()
         raise UnsafeHandler(text, self.steps) from self._error
 
 
