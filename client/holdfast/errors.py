@@ -78,8 +78,8 @@ class TryAgain(HoldfastError):
 class NotAcquired(HoldfastError):
     """The lock was not granted, and this request never will be.
 
-    The subclass gives the cause. `KeyHeld`, `KeyClosed` and `Deadlock` are also kinds of `TryAgain`. `AlreadyDone` and
-    `InDoubt` are not, and `AlreadyDone` alone means that the work is done.
+    The subclass gives the cause. `KeyHeld`, `KeyClosed` and `Deadlock` are also kinds of `TryAgain`: deliver the message
+    again. `AlreadyDone` and `InDoubt` are not, and `AlreadyDone` alone means that the work is done.
 
     Attributes:
         keys: The requested keys.

@@ -6,7 +6,7 @@ from celery import Celery
 import holdfast
 from holdfast.contrib.celery import OnceTask, client_of
 
-from ..test_tracing import outcomes, provider, spans
+from ..locks.test_tracing import outcomes, provider, spans
 
 __all__ = ["provider", "spans"]
 
