@@ -33,7 +33,9 @@ def in_a_process(address: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_lock_table_is_imported_only_for_memory_store() -> None:
-    script = "import sys, holdfast; holdfast.connect({!r}); print('holdfast.table' in sys.modules)"
+    script = (
+        "import sys, holdfast; holdfast.connect({!r}); print('holdfast.table.state' in sys.modules)"
+    )
     told = [
         subprocess.run(  # noqa: S603 - our own script
             [sys.executable, "-c", script.format(address)],

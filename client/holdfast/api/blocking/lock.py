@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from holdfast.api.blocking.driver import BlockingDriver
     from holdfast.api.blocking.loop_thread import LoopThread
     from holdfast.locks.options import LockOptions
+    from holdfast.locks.sessions.hold import ClientHold
     from holdfast.runtime.contexts import ThreadHolderIdentity
 
 
@@ -47,6 +48,8 @@ class BlockingEntry(LockEntry):
 
     driver: BlockingDriver
     """The driver that has acquired the lock, and must release it."""
+    hold: ClientHold
+    block_caller: object
 
     def acquire(
         self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
