@@ -212,12 +212,13 @@ def test_program_and_neighbour_take_turns(shell):
 def test_neighbour_in_a_script_prompts_after_the_program(shell, line, work):
     if shell.wrapper == "nested":
         pytest.skip("a nested command keeps the terminal until a neighbour asks")
-    program = f"set first; . ./ask.sh; stty sane; {work}; read _ < never"
+    program = f"set first; . ./ask.sh; stty sane; echo > asked; {work}; read _ < never"
     shell.enter(
         f"WRAP sh -c '{program}' | {{ echo $$ > job; sh await.sh go; sh ask.sh second; }}",
         as_script=True,
     )
     assert shell.answer("first") == "sesame"
+    shell.read("asked")  # the job may also have the terminal before stty asks for it again
     block_until(lambda: shell.read_foreground() == int(shell.read("job")))
     Path("go").touch()
     assert shell.answer("second") == "sesame"
