@@ -1,8 +1,8 @@
 """Generator of docs/reference/configuration.md, which `make generate` runs.
 
-Names, types and defaults come from the schema structs. Descriptions come from `SETTINGS`, or else from the attribute's
-docstring in its struct or in `ClusterConfig`. An undocumented setting is an error, and so is a `SETTINGS` entry for a
-setting that does not exist.
+Names and defaults come from the schema structs. Descriptions come from `SETTINGS`, or else from the first paragraph of the
+attribute's docstring in its struct or in `ClusterConfig`. A section's description stands above its table. An undocumented
+setting is an error, and so is a `SETTINGS` entry for a setting that does not exist.
 """
 
 from __future__ import annotations
@@ -13,12 +13,16 @@ import inspect
 import itertools
 import sys
 import textwrap
-import types
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Final, Literal, get_args, get_origin
 
 import msgspec
-from configuration_page_text import PAGE_HEADER, SECTION_INTROS
+from configuration_page_text import (
+    HTTP_LIMITS_INTRO,
+    LIMITS_INTRO,
+    PAGE_HEADER,
+    REPLICATED_LIMITS_INTRO,
+)
 
 from holdfast import wire
 from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
@@ -33,7 +37,7 @@ from holdfast_coordinator.config.secrets import SECRET_BYTES_MAX, SECRET_BYTES_M
 from holdfast_coordinator.config.types import NAME_RULE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from holdfast_coordinator.config.setting_paths import SettingField
 
@@ -47,229 +51,148 @@ class ValueRange:
 
     def __str__(self) -> str:
         if self.high == wire.INTEGER_MAX:
-            return f"at least {_format_number(self.low)}"
-        return f"{_format_number(self.low)} to {_format_number(self.high)}"
+            return f"at least {self.low:,}"
+        return f"{self.low:,} to {self.high:,}"
 
 
 @dataclass(frozen=True, slots=True)
 class SettingDoc:
-    """The documentation of one setting: its unit, allowed values (None if unrestricted) and description."""
+    """The description of one setting or section, and the range of a numeric setting."""
 
-    unit: str
-    limits: ValueRange | str | None
     description: str
+    limits: ValueRange | None = None
 
+
+type _Row = tuple[str, str, SettingDoc]
+"""A setting's name, its formatted default, and its documentation."""
 
 _TIMING_RANGE: Final = ValueRange(bounds.HEARTBEAT_MS_MIN, bounds.TIMING_MS_MAX)
 _SNAPSHOTS_RANGE: Final = ValueRange(1, bounds.SNAPSHOTS_MAX)
 POSITIVE_RANGE: Final = ValueRange(1, wire.INTEGER_MAX)
-_SECRET_LENGTH: Final = f"{SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes"
-_SAME_ON_ALL_NODES: Final = "The same on every node."
+_PER_NODE: Final = "These settings may differ by node."
 
 SETTINGS: Final[dict[str, SettingDoc]] = {
-    "cluster": SettingDoc(
-        "name",
-        NAME_RULE,
-        f"A node refuses connections and data of a cluster with another name. {_SAME_ON_ALL_NODES}",
-    ),
-    "data_dir": SettingDoc(
-        "directory",
-        "relative to this file; `~` is the home folder",
-        "Each node uses `<data_dir>/<name>`. Use a local disk with power-loss protection.",
-    ),
-    "nodes[]": SettingDoc(
-        "list", f"1 to {NODES_MAX}", f"All nodes of the cluster; see below. {_SAME_ON_ALL_NODES}"
-    ),
-    "nodes[].name": SettingDoc(
-        "name",
-        "as `cluster`",
-        "Identifies the node and cannot change. Names must differ in more than case, because each names a folder.",
-    ),
-    "nodes[].http": SettingDoc(
-        "host:port",
-        "port 1 to 65535; IPv6 in brackets",
-        "Address for callers. A host name is resolved when the node starts.",
-    ),
-    "nodes[].raft": SettingDoc(
-        "host:port",
-        "as `http`, and an address of this machine that the others reach",
-        "Address for the other nodes. Only the cluster's nodes should be able to reach this port.",
-    ),
-    "nodes[].redis": SettingDoc(
-        "host:port",
-        "as `http`",
-        "Address for [Redis clients](../guide/redis-port.md), with the TLS of `http_tls` and the identities of `access`.",
-    ),
-    "secret": SettingDoc(
-        "text",
-        _SECRET_LENGTH,
-        "Shared secret that authenticates the nodes. Prefer `secret_file` or the environment, which fewer people can read.",
-    ),
-    "secret_file": SettingDoc(
-        "file",
-        f"{_SECRET_LENGTH}; relative to this file",
-        "File with the secret, as UTF-8 text or binary. Whitespace around a text is ignored.",
-    ),
-    "secondary_secret": SettingDoc(
-        "text", _SECRET_LENGTH, "A second valid secret, for a [rotation](../operations/security.md#rotate-the-cluster-secret)."
-    ),
-    "secondary_secret_file": SettingDoc("file", f"{_SECRET_LENGTH}; relative to this file", "File with the second secret."),
-    "raft_tls": SettingDoc(
-        "section",
-        None,
-        "TLS 1.3 between the nodes, with mutual authentication. Set it on all nodes or on none. "
-        "Renewed certificates are loaded without a restart.",
-    ),
-    "raft_tls.ca": SettingDoc(
-        "file",
-        "PEM",
-        "Authority that signs the nodes' certificates. Use it for nothing else, because its certificates identify nodes.",
-    ),
-    "raft_tls.certificate": SettingDoc(
-        "file",
-        "PEM, its chain included",
-        "The node's certificate, valid for serverAuth and clientAuth, with `DNS:<name of the node>` as subjectAltName. "
-        "`{node}` in the file name is replaced by the node's name.",
-    ),
-    "raft_tls.key": SettingDoc("file", "PEM, no passphrase", "Private key. Only the node's user should be able to read it."),
-    "timing": SettingDoc("section", None, "How soon the nodes detect a dead leader."),
-    "timing.heartbeat_ms": SettingDoc(
-        "ms", _TIMING_RANGE, "Interval of the leader's heartbeats. It must be below a third of `election_ms_min`."
-    ),
-    "timing.election_ms_min": SettingDoc(
-        "ms",
-        _TIMING_RANGE,
-        "A node without a heartbeat for a random time between this value and `election_ms_max` starts an election. "
-        "Slow disks and repeated elections lengthen that time. "
-        "The value should exceed the longest pause of a machine or disk.",
-    ),
-    "timing.election_ms_max": SettingDoc(
-        "ms", _TIMING_RANGE, "Upper bound of the random election timeout. Keep it well above `election_ms_min`, "
-        "because nodes that start elections at the same time split the vote."
-    ),
-    "snapshots": SettingDoc(
-        "section", None, "When a node replaces its journal by a snapshot. May differ by node."
-    ),
-    "snapshots.after_entries": SettingDoc(
-        "entries", _SNAPSHOTS_RANGE, "Most log entries between snapshots. A restart replays them."
-    ),
-    "snapshots.after_mib": SettingDoc("MiB", _SNAPSHOTS_RANGE, "Journal growth that triggers a snapshot before `after_entries`. "
-        "While a follower catches up, the leader's journal may grow to four times both limits, "
-        "or four times their defaults while a new node joins."),
-    "snapshots.keep_entries": SettingDoc(
-        "entries",
-        _SNAPSHOTS_RANGE,
-        "Entries that stay in the journal after a snapshot, so that a node that was briefly disconnected needs no snapshot.",
-    ),
-    "snapshots.scrub_seconds": SettingDoc(
-        "s",
-        ValueRange(1, bounds.SCRUB_SECONDS_MAX),
-        "Time between two [scrubs](../internals/engine.md#damage) of the node's record store. "
-        "Each is paced to finish within half of this interval.",
-    ),
-    "history": SettingDoc(
-        "section", None, "How much [history](../guide/lock-types.md#watches-and-history) a node keeps on disk. May differ by node."
-    ),
-    "history.retention_days": SettingDoc(
-        "days",
-        f"above 0, at most {bounds.RETENTION_DAYS_MAX:,}",
-        "Older events are deleted. Fractions are allowed.",
-    ),
-    "history.size_mib_max": SettingDoc(
-        "MiB", ValueRange(1, bounds.HISTORY_MIB_MAX), "Disk budget of the history, as uncompressed size. "
-        "The budget is capped at half of the file system. "
-        "Over budget, the oldest events are deleted before `retention_days` have passed."
-    ),
-    "log": SettingDoc("section", None, "What a node logs. May differ by node."),
-    "limits": SettingDoc("section", None, "Limits for callers; see below."),
-    "quotas[]": SettingDoc(
-        "list",
-        f"at most {QUOTAS_MAX}",
-        "Each quota sets at least one limit for one tenant. "
-        "Quotas are [replicated](#replicated-limits), except for `acquires_per_second`.",
-    ),
-    "quotas[].prefix": SettingDoc(
-        "text",
-        f"1 to {wire.KEY_BYTES_MAX} bytes",
-        "Applies to all keys with this prefix. Set exactly one of `prefix` and `owner`.",
-    ),
-    "quotas[].owner": SettingDoc(
-        "text", f"1 to {wire.OWNER_BYTES_MAX} bytes", "Applies to all sessions with this owner."
-    ),
-    "quotas[].name": SettingDoc(
-        "name",
-        "as `cluster`, but not only digits",
-        "The quota's label in metrics, which never show prefixes or owners. Default: the quota's position in the list, from 1.",
-    ),
-    "quotas[].sessions": SettingDoc("sessions", POSITIVE_RANGE, "Maximum open sessions. Allowed only in a quota with `owner`."),
-    "quotas[].holds": SettingDoc("keys", POSITIVE_RANGE, "Maximum held keys. A hold of three keys counts as three."),
-    "quotas[].waiters": SettingDoc("keys", POSITIVE_RANGE, "Maximum keys that the tenant's requests wait for."),
-    "quotas[].acquires_per_second": SettingDoc(
-        "per second", POSITIVE_RANGE, "Maximum acquires per second at each node, so three nodes accept up to three times as many."
-    ),
+    "cluster": SettingDoc(f"The cluster's name: {NAME_RULE}. Nodes, identities and quotas are named by the same rule."),
+    "data_dir": SettingDoc("Each node uses `<data_dir>/<name>`. Use a local disk with power-loss protection."),
     "incarnation": SettingDoc(
-        "number",
-        ValueRange(0, INCARNATION_MAX),
-        f"Generation of the cluster. Raise it by one for each [restore](../operations/backup-and-restore.md). {_SAME_ON_ALL_NODES}",
+        "Raise it by one for each [restore](../operations/backup-and-restore.md).", ValueRange(0, INCARNATION_MAX)
     ),
     "epoch": SettingDoc(
-        "number",
-        ValueRange(0, wire.INTEGER_MAX),
-        "Version of the addresses in `nodes`. Raise it by one for each [change of an address](../operations/members.md).",
+        "Raise it by one for each [change of an address](../operations/members.md).", ValueRange(0, wire.INTEGER_MAX)
     ),
-    "format_level_max": SettingDoc(
-        "level",
-        ValueRange(LOWEST_SERVED_LEVEL, HIGHEST_LEVEL),
-        "Caps the format level during an [upgrade](../operations/upgrading.md), so that you can still downgrade the nodes.",
+    "secret": SettingDoc(
+        f"The secret of {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX:,} bytes that authenticates the nodes. "
+        "Prefer `secret_file` or the environment, which fewer people can read."
     ),
-    "console": SettingDoc("true or false", None, "Serves the [console](../operations/console.md) at `/ui/`. May differ by node."),
-    "redis_databases": SettingDoc(
-        "word",
-        "`separate`, `shared`",
-        "Whether each [Redis database number](../guide/redis-port.md#databases) has its own locks. "
-        "If this setting is omitted, the cluster keeps its current mode; a new cluster starts as `separate`.",
-    ),
+    "secret_file": SettingDoc("A text or binary file with the secret."),
+    "secondary_secret": SettingDoc("A second valid secret, for a [rotation](../operations/security.md#rotate-the-cluster-secret)."),
+    "secondary_secret_file": SettingDoc("A file with the second secret."),
     "encrypted_by": SettingDoc(
-        "word",
-        "`proxy`, `network`",
-        "States [what encrypts the callers' tokens](../operations/security.md#encryption) instead of `http_tls`.",
+        "Whether a `proxy` or the `network` [encrypts the callers' tokens](../operations/security.md#encryption) "
+        "instead of `http_tls`."
     ),
     "insecure": SettingDoc(
-        "sentence",
-        f"`{INSECURE}`",
-        "Lets the nodes listen beyond loopback even though the cluster has no secret, no `access` section or no encryption.",
+        f"The sentence `{INSECURE}` lets nodes listen beyond loopback without a secret, `access` or encryption."
     ),
-    "http_tls": SettingDoc("section", None, "HTTPS for callers. Renewed certificates are loaded without a restart."),
-    "http_tls.certificate": SettingDoc(
-        "file",
-        "PEM, its chain included",
-        "The node's certificate, valid for serverAuth and for the host names that callers use. "
-        "`{node}` in the file name is replaced by the node's name.",
+    "format_level_max": SettingDoc(
+        "Caps the format level during an [upgrade](../operations/upgrading.md), so that you can still downgrade.",
+        ValueRange(LOWEST_SERVED_LEVEL, HIGHEST_LEVEL),
     ),
-    "http_tls.key": SettingDoc("file", "PEM, no passphrase", "Private key. Only the node's user should be able to read it."),
-    "http_tls.ca": SettingDoc("file", "PEM", "Authority that signs client certificates. If unset, the node requests none."),
-    "http_tls.require_client_certificate": SettingDoc(
-        "true or false", None, "Refuses connections without a client certificate. Needs `ca`."
+    "console": SettingDoc("Serves the [console](../operations/console.md) at `/ui/`. It may differ by node."),
+    "redis_databases": SettingDoc(
+        "Whether [Redis database numbers](../guide/redis-port.md#databases) have `separate` or `shared` locks. "
+        "If it is omitted, a cluster keeps its mode, and a new one uses `separate`."
     ),
-    "access": SettingDoc("section", None, "[Identities and rights](../operations/security.md). Default: no access control."),
-    "access.identities[]": SettingDoc("list", f"at most {access.IDENTITIES_MAX:,}", "Callers and their rights."),
-    "access.metrics_open": SettingDoc("true or false", None, "Serves `/metrics` without an identity."),
-    "access.identities[].name": SettingDoc(
-        "name", "as `cluster`", "The identity's name in the audit log. Its sessions belong to this name."
+
+    "nodes[]": SettingDoc(
+        f"List 1 to {NODES_MAX} nodes, in any order. Three tolerate the loss of one, and five the loss of two.\n"
+        "An even number tolerates no more than the odd number below it, and each grant must reach one more disk."
     ),
+    "nodes[].name": SettingDoc("The node's permanent name."),
+    "nodes[].http": SettingDoc("The `host:port` for callers, with IPv6 in brackets. A host name is resolved at the start."),
+    "nodes[].raft": SettingDoc("The address for the other nodes. Only they should be able to reach it."),
+    "nodes[].redis": SettingDoc("The address for [Redis clients](../guide/redis-port.md). `http_tls` and `access` apply to it."),
+
+    "raft_tls": SettingDoc(
+        "This section turns on mutual TLS 1.3 between the nodes. Set it on all nodes or on none.\n"
+        "The files are PEM, and are renewed without a restart. `{node}` in a path stands for the node's name."
+    ),
+    "raft_tls.ca": SettingDoc("The authority of the nodes. Use it for nothing else, because its certificates identify nodes."),
+    "raft_tls.certificate": SettingDoc(
+        "The certificate and its chain, for serverAuth and clientAuth, with `DNS:<node name>` as subjectAltName."
+    ),
+    "raft_tls.key": SettingDoc("The private key, without a passphrase. Only the node's user should be able to read it."),
+
+    "http_tls": SettingDoc("This section turns on HTTPS for callers. Its files follow the rules of `raft_tls`."),
+    "http_tls.certificate": SettingDoc("The certificate and its chain, for serverAuth and the host names that callers use."),
+    "http_tls.key": SettingDoc("The private key."),
+    "http_tls.ca": SettingDoc("The authority of client certificates. Without it, the node requests none."),
+    "http_tls.require_client_certificate": SettingDoc("Refuses connections without a client certificate. Needs `ca`."),
+
+    "access": SettingDoc("Without this section, there is no [access control](../operations/security.md)."),
+    "access.metrics_open": SettingDoc("Serves `/metrics` without an identity."),
+    "access.identities[]": SettingDoc(f"`access` needs this list of at most {access.IDENTITIES_MAX:,} callers."),
+    "access.identities[].name": SettingDoc("The name in the audit log, which also owns the identity's sessions."),
     "access.identities[].bearer_sha256[]": SettingDoc(
-        "list", f"at most {access.DIGESTS_MAX}, of 64 hexadecimal digits each", "SHA-256 digests of the identity's bearer tokens. "
-        "`holdfast credential new` generates a token and its digest."
+        f"Up to {access.DIGESTS_MAX} SHA-256 digests of bearer tokens, from `holdfast credential new`."
     ),
     "access.identities[].certificate_names[]": SettingDoc(
-        "list", f"at most {access.CERTIFICATE_NAMES_MAX}",
-        "DNS names or URIs in the identity's client certificate. Needs `http_tls.ca`."
+        f"Up to {access.CERTIFICATE_NAMES_MAX} DNS names or URIs of client certificates. Needs `http_tls.ca`."
     ),
-    "access.identities[].may[]": SettingDoc("list", None, "The rights that the identity is granted."),
-    "access.identities[].may[].rights[]": SettingDoc("list", "`acquire`, `read`, `force`, `admin`", "What the identity may do."),
+    "access.identities[].may[]": SettingDoc("Each entry grants rights to the identity."),
+    "access.identities[].may[].rights[]": SettingDoc("A list of `acquire`, `read`, `force` and `admin`."),
     "access.identities[].may[].prefixes[]": SettingDoc(
-        "list", f"at most {access.PREFIXES_MAX} for each right", "Limits the rights to these key prefixes. Default: all keys."
+        f"Up to {access.PREFIXES_MAX} key prefixes for each right. Without them, the rights cover all keys."
     ),
+
+    "timing": SettingDoc(
+        "Lower values shorten the pause after a leader has died, but cause needless elections when it is only slow.\n"
+        "Raise all three together if the nodes are far apart or their machines pause."
+    ),
+    "timing.heartbeat_ms": SettingDoc(
+        "The interval of the leader's heartbeats, below a third of `election_ms_min`.", _TIMING_RANGE
+    ),
+    "timing.election_ms_min": SettingDoc(
+        "The shortest silence before an election. It should exceed the longest pause of a machine or disk.", _TIMING_RANGE
+    ),
+    "timing.election_ms_max": SettingDoc("The longest silence. Keep it well above the shortest, or votes split.", _TIMING_RANGE),
+
+    "snapshots": SettingDoc(
+        "A node replaces its journal by a snapshot in a second process, which briefly needs as much memory as the node.\n"
+        "While a follower catches up, the leader's journal may grow to four times both thresholds.\n"
+        f"{_PER_NODE}"
+    ),
+    "snapshots.after_entries": SettingDoc("The log entries that trigger a snapshot. A restart replays them.", _SNAPSHOTS_RANGE),
+    "snapshots.after_mib": SettingDoc("The journal growth that triggers one sooner.", _SNAPSHOTS_RANGE),
+    "snapshots.keep_entries": SettingDoc("The entries kept for nodes that were briefly disconnected.", _SNAPSHOTS_RANGE),
+    "snapshots.scrub_seconds": SettingDoc(
+        "The time between two [scrubs](../internals/engine.md#damage).", ValueRange(1, bounds.SCRUB_SECONDS_MAX)
+    ),
+
+    "history": SettingDoc(
+        "A node deletes its oldest [events](../guide/lock-types.md#watches-and-history) when either bound is reached.\n"
+        f"{_PER_NODE}"
+    ),
+    "history.retention_days": SettingDoc(f"The maximum age, up to {bounds.RETENTION_DAYS_MAX:,}. Fractions are allowed."),
+    "history.size_mib_max": SettingDoc(
+        "The maximum uncompressed size, capped at half of the file system.", ValueRange(1, bounds.HISTORY_MIB_MAX)
+    ),
+
+    "quotas[]": SettingDoc(
+        f"Each of up to {QUOTAS_MAX} [quotas](../operations/operators.md#quotas) has either a `prefix` or an `owner`, "
+        "and at least one positive limit.\nQuotas are [replicated](#replicated-limits), except for `acquires_per_second`."
+    ),
+    "quotas[].name": SettingDoc("The label in metrics, instead of the quota's position in the list."),
+    "quotas[].prefix": SettingDoc("Covers all keys with this prefix."),
+    "quotas[].owner": SettingDoc("Covers all sessions with this owner."),
+    "quotas[].sessions": SettingDoc("Maximum open sessions. Needs `owner`.", POSITIVE_RANGE),
+    "quotas[].holds": SettingDoc("Maximum held keys. A hold of three keys counts as three.", POSITIVE_RANGE),
+    "quotas[].waiters": SettingDoc("Maximum keys that requests wait for.", POSITIVE_RANGE),
+    "quotas[].acquires_per_second": SettingDoc(
+        "Maximum rate at each node, so three nodes accept up to three times as many.", POSITIVE_RANGE
+    ),
+
+    "log": SettingDoc(f"{_PER_NODE} See also [the log's events](metrics.md#events)."),
 }  # fmt: skip
 """The documentation of each setting, keyed by its path in cluster.yml."""
 
@@ -279,19 +202,6 @@ LIMIT_RANGES: Final[dict[str, ValueRange]] = {
 }
 """The ranges of the limits that do not accept every positive integer."""
 
-_FIRST_SENTENCE_ONLY: Final = frozenset({
-    "ttl_ms_min", "keys_per_acquire_max", "waiters_per_key_max", "request_ids_per_session_max", "body_bytes_max",
-    "list_limit_max", "header_bytes_max", "headers_max", "watchers_max",
-})  # fmt: skip
-"""The limits whose docstrings go on to justify the default, which the page leaves out."""
-
-_UNITS: Final = (
-    ("_ms_", "ms"), ("bytes_", "bytes"), ("_mib_", "MiB"), ("per_second_", "per second"), ("list_limit", "locks"),
-    ("blocks", "blocks"), ("sessions", "sessions"), ("waiters", "waiters"), ("request_ids", "ids"), ("endings", "holds"),
-    ("requests", "requests"), ("watchers", "streams"), ("connections", "connections"), ("headers", "lines"),
-)  # fmt: skip
-_DEFAULT_UNIT: Final = "keys"
-
 
 class UndocumentedSetting(Exception):
     """A setting has no description, or `SETTINGS` describes a setting that does not exist."""
@@ -299,58 +209,36 @@ class UndocumentedSetting(Exception):
 
 def render_config_reference() -> str:
     """Return the configuration reference as Markdown."""
+    sections = dict(setting_paths.walk_sections(config.ClusterFile))
+    paths = {field.path for fields in sections.values() for field in fields}
+    if unknown := SETTINGS.keys() - paths:
+        raise UndocumentedSetting(f"there is no such setting: {', '.join(sorted(unknown))}")
     parts = [PAGE_HEADER]
-    unused = dict(SETTINGS)
-    for path, fields in setting_paths.walk_sections(config.ClusterFile):
+    for path, fields in sections.items():
         if path:
-            parts.append(f"\n## `{path}`\n")
-            parts += [f"\n{SECTION_INTROS[path]}\n"] if path in SECTION_INTROS else []
-        rows = [
-            (field.name, *_setting_cells(field, unused.pop(field.path, None))) for field in fields
-        ]
-        parts.append(_render_table(rows))
-    if unused:
-        raise UndocumentedSetting(f"there is no such setting: {', '.join(sorted(unused))}")
-    parts.append(f"\n## `limits`\n\n{SECTION_INTROS['limits']}\n")
-    for title, owner in (("machine", Limits), ("http", config.HttpLimits)):
-        parts.append(f"\n{SECTION_INTROS[f'limits.{title}']}\n{_render_table(_limit_rows(owner))}")
+            parts.append(f"\n## `{path}`\n\n{SETTINGS[path].description}\n")
+        own = [field for field in fields if field.path not in {*sections, "limits"}]
+        parts.append(_render_table(map(_setting_row, own)))
+    parts += [LIMITS_INTRO, REPLICATED_LIMITS_INTRO, _render_table(_limit_rows(Limits))]
+    parts += [HTTP_LIMITS_INTRO, _render_table(_limit_rows(config.HttpLimits))]
     return "".join(parts)
 
 
-def _setting_cells(field: SettingField, setting: SettingDoc | None) -> tuple[str, str, str, str]:
-    """Return the table cells of a setting: unit, default, allowed values and description."""
-    if setting is not None:
-        limits = "" if setting.limits is None else str(setting.limits)
-        return setting.unit, _format_default(field), limits, setting.description
-    choices = get_args(field.type) if get_origin(field.type) is Literal else ()
-    words = ", ".join(f"`{word}`" for word in choices)
-    return _unit_of_type(field), _format_default(field), words, _find_description(field)
+def _setting_row(field: SettingField) -> _Row:
+    setting = SETTINGS.get(field.path) or SettingDoc(_find_description(field))
+    return field.name, _format_default(field), setting
 
 
-def _limit_rows(owner: type) -> list[tuple[str, str, str, str, str]]:
+def _limit_rows(owner: type) -> Iterator[_Row]:
     docs = attribute_docstrings(owner)
-    for name in _FIRST_SENTENCE_ONLY & docs.keys():
-        docs[name] = docs[name].partition(". ")[0] + "."
-    return [
-        (
-            each.name,
-            infer_unit(each.name),
-            _format_number(each.default),
-            str(LIMIT_RANGES.get(each.name, "")),
-            docs[each.name],
-        )
-        for each in dataclasses.fields(owner)
-        if type(each.default) is int
-    ]
-
-
-def infer_unit(name: str) -> str:
-    """Infer the unit of a limit from its name."""
-    return next((unit for part, unit in _UNITS if part in f"{name}_"), _DEFAULT_UNIT)
+    for each in dataclasses.fields(owner):
+        if type(each.default) is int:
+            setting = SettingDoc(docs[each.name], LIMIT_RANGES.get(each.name))
+            yield each.name, f"{each.default:,}", setting
 
 
 def _find_description(field: SettingField) -> str:
-    """Return a setting's attribute docstring, from its section's struct or from `ClusterConfig`."""
+    """Return a setting's attribute docstring, from its section's struct or from `ClusterConfig`, with its choices."""
     owner, _, name = field.path.removesuffix("[]").rpartition(".")
     struct = setting_paths.section_type_at_path(
         config.ClusterFile, f"$.{owner.replace('[]', '[0]')}" if owner else "$"
@@ -358,14 +246,18 @@ def _find_description(field: SettingField) -> str:
     becomes = config.ClusterConfig if not owner else None
     for each in (struct, becomes):
         if each is not None and name in (docs := attribute_docstrings(each)):
-            return docs[name]
+            choices = get_args(field.type) if get_origin(field.type) is Literal else ()
+            words = [f"`{word}`" for word in choices]
+            if all(word in docs[name] for word in words):
+                return docs[name]
+            return f"{docs[name]} Values: {', '.join(words)}."
     raise UndocumentedSetting(
         f"{field.path}: put a docstring below it in {struct and struct.__name__}, or add it to SETTINGS"
     )
 
 
 def attribute_docstrings(owner: type) -> dict[str, str]:
-    """Return the attribute docstrings of a class by name, each joined into one line."""
+    """Return the first paragraph of each attribute docstring of a class, by name and joined into one line."""
     (tree,) = ast.parse(textwrap.dedent(inspect.getsource(owner))).body
     assert isinstance(tree, ast.ClassDef)  # noqa: S101
     return dict(_iter_attribute_docstrings(tree.body))
@@ -380,19 +272,7 @@ def _iter_attribute_docstrings(body: list[ast.stmt]) -> Iterator[tuple[str, str]
             and isinstance(after.value, ast.Constant)
             and isinstance(after.value.value, str)
         ):
-            yield before.target.id, " ".join(after.value.value.split())
-
-
-def _unit_of_type(field: SettingField) -> str:
-    if field.section is not None:
-        return "list" if field.path.endswith("[]") else "section"
-    kinds = {int: infer_unit(field.name), bool: "true or false", str: "text", float: "number"}
-    hint = field.type
-    if get_origin(hint) in {Union, types.UnionType}:
-        hint = next(each for each in get_args(hint) if each is not type(None))
-    if get_origin(hint) is Literal:
-        return "word"
-    return kinds.get(hint, "list" if get_origin(hint) is list else "section")
+            yield before.target.id, " ".join(after.value.value.partition("\n\n")[0].split())
 
 
 def _format_default(field: SettingField) -> str:
@@ -404,21 +284,19 @@ def _format_default(field: SettingField) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, int):
-        return _format_number(value)
-    return (
-        "as below" if field.section is not None and value else "none" if not value else f"`{value}`"
-    )
+        return f"{value:,}"
+    return f"`{value}`" if value else "none"
 
 
-def _format_number(value: Any) -> str:
-    return f"{value:,}"
-
-
-def _render_table(rows: list[tuple[str, str, str, str, str]]) -> str:
-    lines = ["| setting | unit | default | limits | meaning |", "|---|---|---|---|---|"]
-    for name, *cells in rows:
-        escaped = [cell.replace("|", "\\|") for cell in cells]
-        lines.append(f"| `{name}` | {' | '.join(escaped)} |")
+def _render_table(rows: Iterable[_Row]) -> str:
+    lines = ["| setting | default | meaning |", "|---|---|---|"]
+    for name, default, setting in rows:
+        meaning = setting.description.replace("|", "\\|")
+        # A lower bound of 0 or 1 alone is not worth a sentence in each row.
+        limits = setting.limits
+        if limits is not None and (limits.low > 1 or limits.high < wire.INTEGER_MAX):
+            meaning += f" Range: {limits}."
+        lines.append(f"| `{name}` | {default} | {meaning} |")
     return "\n" + "\n".join(lines) + "\n"
 
 

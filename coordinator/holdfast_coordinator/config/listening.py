@@ -109,6 +109,8 @@ def find_family_mismatch(
     """Return a warning if a port listens on the wildcard of one IP family, but is announced only in the other.
 
     A specific address of the other family gets no warning, because it is how to name the target of a translating proxy.
+    Nor does a name with both families, which callers must reach over the wildcard's. The node and `install.sh` give this warning.
+    `holdfast config check` looks up no names, and warns only if the value suits none of the nodes.
     """
     for kind, own in listening.addresses.items():
         public = announced.addresses[kind]

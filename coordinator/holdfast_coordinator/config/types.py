@@ -115,17 +115,29 @@ class HttpLimits:
     """The limits of the HTTP server, configurable under `limits` in cluster.yml."""
 
     body_bytes_max: int = wire.BODY_BYTES_MAX
-    """Maximum size of a request body. The default fits 64 keys of 512 bytes."""
+    """Maximum size of a request body.
+
+    The default fits 64 keys of 512 bytes.
+    """
     list_limit_max: int = wire.LIST_LIMIT_MAX
-    """Maximum locks per page of a listing. Building a page blocks the event loop, for a few milliseconds per 1,000 locks."""
+    """Maximum locks per page of a listing.
+
+    Building a page blocks the event loop, for a few milliseconds per 1,000 locks.
+    """
     requests_in_flight_max: int = 20_000
     """Maximum concurrent requests, including waiting ones but not the calls on a stream. Each needs about 20 KiB."""
     waiters_shown_max: int = 100
     """Maximum waiters listed in a response. `queue_length` has the total."""
     header_bytes_max: int = 8_190
-    """Maximum size of the request line or of one header. Two percent-encoded keys of 512 bytes take 3 KiB."""
+    """Maximum size of the request line or of one header.
+
+    Two percent-encoded keys of 512 bytes take 3 KiB.
+    """
     headers_max: int = 64
-    """Maximum headers per request. A browser behind two proxies sends thirty."""
+    """Maximum headers per request.
+
+    A browser behind two proxies sends thirty.
+    """
     head_read_ms_max: int = 10_000
     """Timeout for receiving the headers of a request.
 
@@ -133,17 +145,18 @@ class HttpLimits:
     packet.
     """
     connections_max: int = 20_000
-    """Maximum connections per node. Each needs about 60 KiB with TLS, or 20 KiB without.
-
-    Each also needs a file descriptor; a node with too few lowers the limit. A full node still serves probes, metrics and `doctor`.
+    """Maximum connections per node. Each needs about 60 KiB with TLS, or 20 KiB without. A node with too few file descriptors
+    lowers the limit. A full node still serves probes, metrics and `doctor`.
     """
     connections_per_peer_max: int = 5_000
-    """Maximum connections from one IPv4 address or IPv6 /64 network.
-
-    A Python client opens up to about 1,200. Clients behind a proxy share its address.
+    """Maximum connections from one IPv4 address or IPv6 /64 network. A Python client opens up to about 1,200, and clients
+    behind a proxy share its address.
     """
     watchers_max: int = 1_000
-    """Maximum watches per node. A thousand use a tenth of the node's CPU time and receive events within a second."""
+    """Maximum watches per node.
+
+    A thousand use a tenth of the node's CPU time and receive events within a second.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +240,10 @@ class ListenSetting:
 
 
 class RaftTiming(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The Raft heartbeat interval and the range of the election timeout."""
+    """The Raft heartbeat interval and the range of the election timeout.
+
+    A node draws its timeout at random from that range. Slow disks and repeated elections lengthen it.
+    """
 
     heartbeat_ms: int = 100
     election_ms_min: int = 400
@@ -253,7 +269,11 @@ class TlsSettings:
 
 
 class SnapshotThresholds(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The thresholds at which a node compacts its journal into a snapshot; nodes may differ."""
+    """The thresholds at which a node compacts its journal into a snapshot; nodes may differ.
+
+    While a follower catches up, the leader's journal may grow to four times both thresholds, or to four times their defaults
+    while a new node joins.
+    """
 
     after_entries: int = 100_000
     """Most log entries between snapshots. A restart replays them; 100,000 take a few seconds."""
@@ -262,7 +282,10 @@ class SnapshotThresholds(msgspec.Struct, forbid_unknown_fields=True, frozen=True
     keep_entries: int = 10_000
     """Entries kept after a snapshot, so that a briefly disconnected follower can catch up from the log."""
     scrub_seconds: int = 21_600
-    """Time between the starts of two scrubs, each of which verifies every file of the node's record store."""
+    """Time between the starts of two scrubs, each of which verifies every file of the node's record store.
+
+    A scrub is paced to finish within half of this interval.
+    """
 
 
 class HistorySettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

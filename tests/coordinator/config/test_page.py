@@ -64,12 +64,11 @@ def test_config_reference_lists_environment_variables() -> None:
         assert f"`{name}`" in PAGE.read_text()
 
 
-def test_every_documented_setting_has_unit_default_and_rationale() -> None:
+def test_every_documented_setting_has_default_and_description() -> None:
     rows = [line.split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| `")]
-    settings = [row for row in rows if len(row) == 5]
+    settings = [row for row in rows if len(row) == 3]
     assert len(settings) > 50
-    for name, unit, default, _, why in settings:
-        assert unit, name
+    for name, default, why in settings:
         assert default, name
         assert why.endswith(". |"), name
 

@@ -150,8 +150,14 @@ def test_operator_docs_list_every_log_event() -> None:
         for level, event in call.findall(file.read_text())
     }
     logged.add(("log_lines_dropped", "error"))  # bypasses the loggers
-    page = (root / "docs" / "reference" / "log.md").read_text()
-    assert set(re.findall(r"^\| `(\w+)` \| (\w+) \|", page, re.MULTILINE)) == logged
+    page = (root / "docs" / "reference" / "metrics.md").read_text()
+    listed = {
+        (event, section.partition("\n")[0].lower())
+        for section in page.partition("\n### Events\n")[2].split("\n#### ")[1:]
+        for names in re.findall(r"^\* ([^:]+):", section, re.MULTILINE)
+        for event in re.findall(r"`(\w+)`", names)
+    }
+    assert listed == logged
 
 
 class Scene:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -72,14 +73,14 @@ def exposed(*registries: CollectorRegistry) -> dict[str, tuple[str, tuple[str, .
 
 
 def described() -> dict[str, tuple[str, tuple[str, ...]]]:
-    rows = [line.split("|")[1:-1] for line in PAGE.read_text().splitlines() if line[:3] == "| `"]
-    return {
-        name.strip(" `"): (
-            kind.strip(),
-            tuple(each.strip() for each in labels.split(",") if each.strip()),
-        )
-        for name, kind, labels, _ in rows
-    }
+    """Return the type and labels of each metric that an item of the page names before its colon."""
+    found = {}
+    for names in re.findall(r"^\* (`holdfast_[^:]+):", PAGE.read_text(), re.MULTILINE):
+        for name, labels in re.findall(r"`(\w+)(?:\{([\w,]+)\})?`", names):
+            plain = "counter" if name.endswith("_total") else "gauge"
+            kind = "histogram" if "(histogram" in names else plain
+            found[name] = (kind, tuple(labels.split(",")) if labels else ())
+    return found
 
 
 def test_every_metric_is_described_and_every_description_is_a_metric() -> None:

@@ -67,7 +67,7 @@ def test_documented_command_produces_certificates_that_openssl_verifies(tmp_path
 def test_documented_limits_match_defaults() -> None:
     reference = (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8")
     table = reference.partition("### Limits of the HTTP server")[2].partition("\n#")[0]
-    rows = re.findall(r"^\| `(\w+)` \| \w+ \| ([\d,]+) \|", table, re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| ([\d,]+) \|", table, re.MULTILINE)
     documented = {name: int(value.replace(",", "")) for name, value in rows}
     assert documented == dataclasses.asdict(HttpLimits())
 

@@ -81,54 +81,71 @@ class Limits:
     """Capacity limits of the lock table. Exceeding one gives `limit_reached`, or `bad_request` for a value out of range."""
 
     ttl_ms_min: int = wire.TTL_MS_MIN
-    """Shortest allowed TTL. Below it, a brief disk or network delay would expire the lease."""
+    """Shortest allowed TTL.
+
+    Below it, a brief disk or network delay would expire the lease.
+    """
     ttl_ms_max: int = wire.TTL_MS_MAX
     """Longest allowed TTL, and so the longest that a crashed holder can block its keys."""
     wait_ms_max: int = wire.WAIT_MS_MAX
-    """Longest wait of one request. To wait longer, a client retries with the same request id."""
+    """Longest wait of one request. To wait longer, a client repeats it with the same id."""
     keys_per_acquire_max: int = wire.KEYS_PER_ACQUIRE_MAX
-    """Maximum number of keys in one acquire request. Bounds the work of one operation."""
+    """Maximum keys in one acquire request.
+
+    This bounds the work of one operation.
+    """
     sessions_max: int = 200_000
-    """Maximum number of open sessions. Each needs about 0.5 KiB."""
+    """Maximum open sessions. Each needs about 0.5 KiB."""
     keys_held_max: int = 1_000_000
-    """Maximum number of keys that are held or waited for, except those of the Redis port. Each needs less than 1 KiB."""
+    """Maximum keys that are held or waited for, except those of the Redis port. Each needs less than 1 KiB."""
     waiters_max: int = 100_000
-    """Maximum number of waiting requests over all keys. Over plain HTTP, each keeps a connection open."""
+    """Maximum waiting requests over all keys. Over plain HTTP, each keeps a connection open."""
     waiters_per_key_max: int = 10_000
-    """Maximum number of waiting requests per key. Further requests are refused, since a longer queue would hide an outage."""
+    """Maximum waiting requests per key.
+
+    Further requests are refused, since a longer queue would hide an outage.
+    """
     request_ids_per_session_max: int = 10_000
-    """Maximum number of outcomes that a session retains for retries. Clients that acknowledge with `settled` need only a few."""
+    """Maximum outcomes that a session retains for retries.
+
+    Clients that acknowledge with `settled` need only a few.
+    """
     previous_max: int = 200_000
-    """Maximum number of keys whose previous hold is retained, besides unclean ends. Evicted ones are below `previous_horizon`."""
+    """Maximum keys whose previous hold is retained, besides unclean ends.
+
+    Evicted ones are below `previous_horizon`.
+    """
     endings_max: int = 200_000
-    """Maximum number of ended holds retained, so that a retried release gets the original response."""
+    """Maximum ended holds retained, so that a retried release gets the original response."""
     ended_sessions_max: int = 200_000
-    """Maximum number of ended session ids retained, so that a late request gets `session_expired` and the id is not reused."""
+    """Maximum ended session ids retained.
+
+    A late request with such an id gets `session_expired`, and the id is not reused.
+    """
     done_max: int = 50_000_000
-    """Maximum number of done records plus running or in-doubt `once` attempts. Further ones are refused; none is evicted."""
+    """Maximum done records plus running or in-doubt `once` attempts. Further ones are refused; none is evicted."""
     done_bytes_max: int = 16 * 1024**3
     """Maximum total size of stored results, in UTF-8 bytes. A running `once` attempt reserves 4,096 bytes."""
     checkpoints_max: int = 100_000
-    """Maximum number of keys with a checkpoint. Checkpoints of failed holds are evicted to make room."""
+    """Maximum keys with a checkpoint. Checkpoints of failed holds are evicted to make room."""
     checkpoint_bytes_max: int = 64 * 1024 * 1024
     """Maximum total size of checkpoints, in UTF-8 bytes."""
     trail_blocks_max: int = 256
-    """Maximum number of 256-event blocks in the event log. The default keeps about 65,000 events, or fewer with long keys."""
+    """Maximum 256-event blocks in the event log. The default keeps about 65,000 events, or fewer with long keys."""
     trail_bytes_max: int = 32 * 1024 * 1024
     """Maximum size of the event log in bytes. The oldest blocks are dropped."""
     redis_keys_max: int = 1_000_000
-    """Maximum number of keys of the Redis port. Each needs under 700 bytes if its name and value are short."""
+    """Maximum keys of the Redis port. Each needs under 700 bytes if its name and value are short."""
     redis_bytes_max: int = 256 * 1024 * 1024
     """Maximum total size of the names and values of the Redis port's keys."""
     quotas: tuple[Quota, ...] = ()
     """Per-tenant quotas, checked in order. A refusal names the first exhausted quota."""
     in_doubt_max: int = 1_000_000
-    """Maximum number of keys in doubt, pending or delayed, in memory.
-
-    At the limit, new attempts and `on_unclean` locks are refused. Kept arguments may take 256 bytes times this number.
+    """Maximum keys in doubt, pending or delayed, in memory. At the limit, new attempts and `on_unclean` locks are refused.
+    Kept arguments may take 256 bytes times this number.
     """
     unclean_max: int = 10_000_000
-    """Maximum number of keys whose unresolved unclean end is retained, on disk. At the limit, the oldest is dropped."""
+    """Maximum keys whose unresolved unclean end is retained, on disk. At the limit, the oldest is dropped."""
 
 
 LIMIT_NAMES: Final = tuple(
