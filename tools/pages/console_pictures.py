@@ -1,4 +1,4 @@
-"""Take the screenshots for docs/operations/console.md, on a cluster with deadlocks, stuck holders and keys in doubt.
+"""Take the screenshot for docs/operations/operators.md, on a cluster with deadlocks, stuck holders and keys in doubt.
 
     .venv/bin/python tools/pages/console_pictures.py [DIRECTORY]
 
@@ -46,13 +46,7 @@ SCREENS: Final = {
     "closed": "#/closed",
     "cluster": "#/cluster",
 }
-DOCUMENTED: Final = {
-    "console-locks": ("locks", (1000, 440), "light"),
-    "console-lock": ("slow", (1000, 620), "light"),
-    "console-late-write": ("late-write", (1000, 600), "light"),
-    "console-closed": ("closed", (1120, 720), "light"),
-}
-"""For each image in docs/: the screen, the viewport size and the colour scheme."""
+DOCUMENTED_SIZE: Final = (1000, 440)
 
 FROZEN_TTL_MS: Final = 80_000
 """The lease of the simulated frozen client. The console shows that client as silent after half of this time."""
@@ -105,13 +99,10 @@ async def every_screen(browser: Browser, url: str, directory: Path) -> None:
 
 
 async def documented(browser: Browser, url: str) -> None:
-    for name, (screen, size, scheme) in DOCUMENTED.items():
-        page = await opened(browser, url, size, scheme)
-        await show(page, screen)
-        if screen == "closed":
-            await page.get_by_label("Select payments/1234/refund").check()
-        await page.screenshot(path=ROOT / "docs" / "operations" / f"{name}.png")
-        await page.close()
+    page = await opened(browser, url, DOCUMENTED_SIZE, "light")
+    await show(page, "locks")
+    await page.screenshot(path=ROOT / "docs" / "operations" / "console-locks.png")
+    await page.close()
 
 
 async def main(directory: Path | None) -> None:

@@ -6,7 +6,8 @@
     time 11  the pause ends, and the next caller finds the key held
 
 The pause counts from the detection, because the time at which clients could first reach the server is unknown. It lasts as long as
-the longest lease that the store or the detecting client knows, within the bounds below.
+the longest lease that the store or the detecting client knows, within the bounds below. A caller's `wait` gets the time of
+the pause back, up to one `timeout`.
 
 Invariants:
 * One loss starts one pause. The pause has a token that is above the lost ones, so their holds start no further one.

@@ -44,8 +44,7 @@ def test_first_program_creates_the_four_files_with_the_mode_of_the_database(file
     with run_program(blocks["lock"])["hf"]:
         modes = {each.name: stat.S_IMODE(each.stat().st_mode) for each in file.parent.iterdir()}
     assert capsys.readouterr().out == "I hold the lock\n"
-    table = PAGE.partition("| file | content |")[2].partition("\n\n")[0]
-    assert modes == dict.fromkeys(re.findall(r"`(locks\.db[\w-]*)`", table), 0o660)
+    assert modes == dict.fromkeys(re.findall(r"`(locks\.db[\w-]*)`", PAGE), 0o660)
 
 
 @pytest.mark.usefixtures("without_lease_pause")

@@ -6,6 +6,14 @@ A sentence about nodes, sessions or the history must then be absent, and on Redi
 The files contain no cluster data and need no credential. The page runs only its own scripts, calls only its own node
 and cannot be framed. `static/` holds the sources, with no build step; start at `main.js`. The vendored `preact.mjs` (13
 KB, MIT licence) updates only the changed parts of the page, which preserves focus and typed text.
+
+What the page cannot show:
+* A waiter's deadline, which only the waiter's own process knows.
+* The time of a hold without a quorum. A node without one shows its own copy of the locks, and the age of that copy.
+* On a SQL or Redis store, a ranking of more than the first 1,000 locks by name. A prefix selects others.
+
+If its node stops responding, the page moves to another one. While it has a bearer token, which it keeps only in memory, or an open
+dialog, it only offers links. Its own links have lock keys after the `#`, which keeps them out of access logs.
 """
 
 from __future__ import annotations

@@ -9,4 +9,7 @@ When you change a script:
   so an ACL that denies the command would otherwise stop it halfway, after its first writes.
 * Store the hold's token in any new field of a key's row, and ignore the field if the row has another token. Workers of older
   releases grant the key without clearing the field, which would then seem to describe their hold.
+
+Of that ACL, only listings need `zrangebylex`, and database 0 needs no `select`. A client without the channels, `publish` or
+`subscribe` polls, and other waiters notice its releases up to 5 s late.
 """

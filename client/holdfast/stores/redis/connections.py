@@ -5,6 +5,9 @@ Invariants:
 * A connection with any error is closed: a response may still arrive on it, and another server may have taken over.
 * An error is definite only if Redis finds it before a script, or at its first write (`REJECTION_CAUSES`). Any other error may
   come after a write, so the effect of the script is unknown.
+
+`max_connections=` in a Redis address is redis-py's option for one pool. It does not count all of a client's connections, and
+reserves none for renewals.
 """
 
 from __future__ import annotations

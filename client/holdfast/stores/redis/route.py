@@ -4,6 +4,9 @@ Invariants:
 * `MOVED` is followed, and `ASK` never is. A script declares only the key `PREFIX`, which never exists. While the slot moves, its
   source therefore answers `ASK` whichever keys it still has, and its target answers `MOVED`, so no script sees a part of the keys.
 * After failures the client alternates between the given address and the node that it followed last. Either may be the dead one.
+
+A followed node gets the address's credentials and TLS options. To announce a host name for its certificate, it needs
+`cluster-announce-hostname` and `cluster-preferred-endpoint-type hostname`. `CLUSTER KEYSLOT {holdfast}:` shows the slot.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@
 
 The settings are global, so a client cannot change them for its own transactions. Plain locks are safe there, because their grants
 pause after every restart of such a server (`signs.py`).
+
+Work that has already begun stores its result all the same, and reads and exports work. A running client notices a change of the
+settings. An `AsyncLedger` is refused only at its first call, unless it is entered with `async with`. MariaDB's binary log inside
+InnoDB ignores `sync_binlog`, so `?assume_safe=true` is right for it.
 """
 
 from __future__ import annotations

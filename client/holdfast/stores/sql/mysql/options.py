@@ -3,6 +3,8 @@
 SQLAlchemy and PyMySQL each read some of the TLS options. Together they drop `ssl_ca` beside `ssl_verify_cert`, ignore
 `ssl_verify_identity` without `ssl_ca`, and parse the system's certificates for each connection. So the context is built here, once,
 and again when its files change. `address.py` has reduced all spellings of the TLS mode to `sslmode=`.
+
+PyMySQL's `ssl_ca=` also verifies the host name, unless the mode is `VERIFY_CA`.
 """
 
 from __future__ import annotations

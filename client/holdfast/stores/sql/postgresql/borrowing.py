@@ -1,6 +1,9 @@
 """Opening of PostgreSQL connections with the settings of an application's SQLAlchemy engine, blocking or asynchronous.
 
 `connections/borrowing.py` says why Holdfast never uses that engine's pool.
+
+The engine does the connecting, so it needs a `connect_timeout`, and the statements of its hooks have no deadline. A `creator` must
+open a new connection.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The PostgreSQL script that creates Holdfast's tables. A database owner runs it if the workers lack DDL privileges."""
+"""The PostgreSQL script that creates Holdfast's tables. A database owner runs it if the workers lack DDL privileges.
+
+A worker needs all of its grants, even if it only takes plain locks. The script does not migrate a ledger. The commands `ls`,
+`show`, `closed`, `status`, `doctor`, `verification` and `records export` need only SELECT on the tables, and an export also on the
+sequences. They neither write nor migrate, so they are safe on a logical replica.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The SQL store on PostgreSQL: sequences as counters, LISTEN/NOTIFY for waiters, and a schema for the tables."""
+"""The SQL store on PostgreSQL: sequences as counters, LISTEN/NOTIFY for waiters, and a schema for the tables.
+
+An old snapshot keeps dead rows. Each cycle of a key then adds about 1 page to the cost of its lock, and 2 to that of a permit or a
+reader, so 10,000 cycles add milliseconds. Renewals grow likewise with the client's shared holds. New keys are hardly affected.
+The tables need no ANALYZE (`schema/lookups.py`).
+"""
 
 from __future__ import annotations
 

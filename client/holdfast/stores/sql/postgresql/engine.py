@@ -7,6 +7,8 @@ Invariants:
 * Every round trip has a deadline (`connections/deadlines.py`).
 * Every request is one message, so the server can end the transaction of a stalled client (`whole_requests.py`).
 * Connection settings in the address take precedence.
+
+With `?target_session_attrs=any` in its address, a ledger can read from a standby.
 """
 
 from __future__ import annotations

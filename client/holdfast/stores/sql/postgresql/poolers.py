@@ -6,6 +6,9 @@ is only ever shortened, and `synchronous_commit` is only ever raised. `preparing
 
 A pooler also hides a restart or a failover of its server. So the statement with the settings compares the server's start time
 with that of the last check of the tables. If they differ, it fails, and the statements that were sent with it do not run.
+
+Holdfast's statements pin a connection of RDS Proxy, which therefore acts as a session pooler. PgBouncer's `query_timeout` frees a
+server connection whose request was cut in its middle, but also ends long statements, such as an index build or a check for a loss.
 """
 
 from __future__ import annotations

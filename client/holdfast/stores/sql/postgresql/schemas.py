@@ -14,6 +14,9 @@ never replaced by another choice, because workers of 0.8.0 follow the same rules
 
 Tables are created under a lock that all clients share, and a warning names any other set. Every statement is then
 qualified, through the `schema_translate_map` of its connection.
+
+The ledger's new tables always go to the first schema of the path, and `?options=-csearch_path%3Dname` also names its schema. If
+the search path already has a table `fences`, the ledger keeps its fencing tokens there.
 """
 
 from __future__ import annotations

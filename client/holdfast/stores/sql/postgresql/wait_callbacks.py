@@ -13,6 +13,9 @@ Under gevent, some waits of a driver that waits in C stay on the greenlets' thre
 * psycopg2 always resolves host names in C, so a slow DNS server delays renewals. Give it `hostaddr`.
 * An engine with a `do_connect` hook, or with a `creator` and an empty URL, connects on the greenlets' thread. Use psycogreen, or
   a short `connect_timeout`. Other hooks and creators run on the native threads, and must not hold a mutex while they wait.
+
+The drivers that wait in C are psycopg2 without a callback, and psycopg 3 if it was imported before gevent's patches. The lock store
+calls them on native threads, which can double its CPU time. The ledger does not, so its calls delay `on_lost`, but no renewal.
 """
 
 from __future__ import annotations

@@ -1,4 +1,16 @@
-"""Reading and writing of the store's own rows in `holdfast_requests`, which `losses/markers.py` describes."""
+"""Reading and writing of the store's own rows in `holdfast_requests`, which `losses/markers.py` describes.
+
+A client's session id cannot contain `!`, so these rows belong to no client:
+
+| `session` | `request_id` | content |
+| --- | --- | --- |
+| `!store` | 0 | the marker in `outcome`. `token` identifies the file of `holdfast_records`, and `number` is the last loss's time |
+| `!store` | 1 | the verification periods (`periods.py`) |
+| `!store` | 2 | the latest pause (`pause_rows.py`) |
+| `!store` | 3 | the state of the latest move (`move_rows.py`) |
+| `!sweep` | 0 | the progress of the sweep (`sweeping.py`) |
+| `!forced` | a token | a forced release (`forces.py`). Operators query these rows, so their form is public |
+"""
 
 from __future__ import annotations
 

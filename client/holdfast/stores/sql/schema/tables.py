@@ -8,6 +8,21 @@ Before you store something new:
   without clearing a new field of its row, which then seems to describe their hold. Store the hold's token in the field, and
   ignore the field if the row has another token, as `rows/details.py` does.
 * A new column or table is added by `migration.py`, before a client's first call. No statement has to work without it.
+
+Many columns have a second meaning, which needed no DDL. Only these modules spell their values:
+
+| columns | module |
+| --- | --- |
+| `holdfast_locks.session`, `.ended` | `schema/holder_codec.py` |
+| `holdfast_locks.hold_details` | `rows/details.py` |
+| `holdfast_records.result`, `.expires_ms`, `.token`, `.session`, `.digest` | `rows/once_codec.py` |
+| `holdfast_records.recovering` | `rows/due_marks.py` |
+| `holdfast_requests.outcome`, `.fingerprint` | `rows/outcomes.py`, and `rows/details.py` for a waiter |
+| `holdfast_store.token`, `.number` | `rows/server_trace.py` |
+| `holdfast_store.swept_ms` | `sweeping.py` |
+
+The exception is PostgreSQL's fast path, which builds the JSON of `hold_details` and of a grant a second time, in SQL.
+`tests/stores/sql/test_encodings.py` has the stored values. `rows/reserved_rows.py` lists the rows with the store's own data.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ Invariants:
 * A new file is private to its owner (`creation.py`).
 * The file is checked before each transaction (`files.py`), and is safe to use after a fork (`pool.py`).
 * Connection settings in the address take precedence.
+
+It needs SQLite 3.35. RHEL 9 and Debian 11 have 3.34, but the Pythons of uv and conda bring a newer one. Under gevent, the store
+calls SQLite on native threads, which can double its CPU time.
 """
 
 from __future__ import annotations
