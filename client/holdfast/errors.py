@@ -170,6 +170,10 @@ class Deadlock(NotAcquired, TryAgain):
 
     Release this task's locks and retry. To prevent it, acquire all keys in one call, or always in the same order.
 
+    Only a cluster and `memory://` look for cycles, for up to 10,000 steps. They miss one in which a task awaits another task or
+    uses two clients, or that includes a semaphore with several permits, or a lock with its own `ttl`, `max_hold` or
+    `progress_within`.
+
     Attributes:
         cycle: The tasks in the cycle, starting with this one.
     """
@@ -237,6 +241,10 @@ class Unreachable(TryAgain):
     """No node accepted the request in time, and it had no effect.
 
     Check the endpoints and `holdfast status`, and retry later.
+
+    A call gives up before its `timeout` if the store reports a lasting fault, such as a full disk, or has never responded to this
+    client and seems to have a wrong address or configuration. A refused connection counts as that only on a cluster, and only
+    for a call without a `wait`.
     """
 
     may_be_starting: bool = False
@@ -304,6 +312,9 @@ class ClusterReplaced(Refused, TryAgain):
 
     Nothing has run. Leave the message for redelivery: calls succeed again once an operator has brought the records back or
     accepted their loss. If only this process is refused, as a stray, correct its endpoints or restart it.
+
+    The clients of a process share the remembered id of their cluster if their endpoints and token are equal, except between
+    pytest tests, and for `http://` on loopback without a token.
     """
 
 

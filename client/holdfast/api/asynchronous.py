@@ -114,7 +114,12 @@ def connect(
 
     Every duration of the client and its locks is a number of seconds or a `timedelta`.
 
-    With asyncio, the client calls the callbacks on its event loop.
+    A client is not garbage-collected while it holds a lock. It can be pickled for another process if its callbacks are
+    module-level functions, its `tls` comes from `tls_context`, and its address is neither `memory://` nor an engine.
+
+    With asyncio, the client calls the callbacks on its event loop; `on_lost` and `on_at_risk` see the context variables of the
+    lock's acquire. It has a session and connections for each open loop, and `aclose` on any loop closes them all. Before you call
+    `loop.close()` yourself, run `aclose` or `loop.shutdown_asyncgens()`, or the connections stay open.
 
     Args:
         endpoints: The nodes of a cluster, as a sequence or as `"http://a:7601,http://b:7602"`. Or the address of a store,
@@ -235,7 +240,7 @@ class AsyncClient(ClusterCalls):
         With asyncio, the block is cancelled as soon as the lock is lost.
 
         Args:
-            keys: One key, or several that are granted atomically under one token.
+            keys: One key, or several that are granted atomically under one token. A repeated key is taken once.
             **keywords: The lock options, as described in `LockOptions`.
 
         Returns:
@@ -279,7 +284,9 @@ class AsyncClient(ClusterCalls):
         """Create a shared (read) lock, which admits any number of readers and no exclusive holder.
 
         A reader that arrives after a waiting writer queues behind it, unless its task or thread already reads the keys: it then
-        enters that lock again, with a grant of its own. Concurrent readers have the same `fence`.
+        enters that lock again, with a grant of its own. That grant has the outer lock's token and keys, so use `fence_for`, and its
+        own `ttl`, time limits and callbacks do not apply. If the outer lock lacks one of the keys, the reader queues, or raises
+        `Deadlock` if that wait might never end. Concurrent readers have the same `fence`, and the next writer a higher one.
 
         Args:
             keys: One key, or several that are granted atomically.
@@ -359,6 +366,10 @@ class AsyncClient(ClusterCalls):
         raises `ValueError`. Over `contextmanager` or `asynccontextmanager`, the lock is held for the whole `with` block; a
         block cannot be skipped, so it raises `NotAcquired` also with `on_held="skip"`.
 
+        A placeholder's attribute hides a mapping's item of the same name, as `encoding` of Django's `QueryDict` does; pass
+        `dict(value)` to read the item. The methods of a `dict` hide nothing. On an asynchronous class-based view of Django,
+        decorate the `async def` method, and not `dispatch`.
+
         Args:
             templates: One or more keys with `{argument}` or `{argument.attribute}` placeholders, rendered with `str()`.
                 If the function has `**kwargs`, a placeholder may name one of them, as under Django's `method_decorator`. A call
@@ -414,6 +425,12 @@ class AsyncClient(ClusterCalls):
         `ResultNotStorable`, `ResultNotReadable` and the errors of `lock`. In the handler and in `recover`,
         `holdfast.current_grant()` has the `fence` and an `idempotency_key` for the provider.
 
+        A result may contain None, bool, numbers, str, bytes, Decimal, UUID, dates and times, paths, IP addresses and standard
+        collections. It may also contain the dataclasses, named tuples, enums, and classes of attrs, msgspec and pydantic that the
+        return annotation names; import them at run time. Only their fields are stored, and a secret field must be optional. A
+        pydantic model may also contain URLs, and any class for which it has a serializer and a validator. An aware datetime comes
+        back with a fixed offset, and an instance of a standard type's subclass as that type, which the annotation must name.
+
         The options are:
 
         * `retain`: Seconds to keep the result; the default and maximum is 30 days.
@@ -421,13 +438,20 @@ class AsyncClient(ClusterCalls):
         * `recover`: Called with the same arguments to find out whether the work has happened. It returns the result, or
           `holdfast.NOT_DONE` to run the handler. An empty result, such as None, needs `NotDone` in its return annotation.
         * `verify`: Required with `recover`. True runs it before every attempt, so that an expired or lost record repeats nothing.
-          False runs it only for a key in doubt.
+          False runs it only for a key in doubt; pass that if `recover` assumes that the work has happened, or raises where it
+          finds nothing. `"always"` means True.
         * `final`: Exception classes that are results, such as a decline. Duplicates raise them again. A mapping, such as
-          `{"CardDeclined": stripe.CardError}`, gives the names to store, which other languages can share.
+          `{"CardDeclined": stripe.CardError}`, gives the names to store, which other languages can share. Of several names for one
+          class, the first is written and all are read. A duplicate's error has the same class, text, `args` and plain attributes.
         * `no_effect`: Exception classes that prove that this run of the handler changed nothing, so the next call may run it.
-          Neither this option nor `final` takes a timeout, a broken connection or a server fault.
-        * `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB.
-        * `payload`: The arguments that must match between duplicates; the default is all but `self` and `cls`.
+          Neither this option nor `final` takes a timeout, a broken connection or a server fault, but this one takes an error that
+          precedes the request, such as `httpx.ConnectError`. It ends no earlier doubt. If both options match, the more specific
+          class decides.
+        * `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB. They must
+          contain no secret, and be equal when they are read back.
+        * `payload`: The arguments that must match between duplicates; the default is all but `self` and `cls`. They must be data,
+          without secrets. A key that was first used with `payload=()` accepts any arguments even after that option is removed,
+          unless all compared parameters are optional.
         * `renamed`: The earlier names of parameters, each mapped to its present name.
         * `transaction`: The key is done only when Django's `atomic()` has committed, and each SQLAlchemy transaction in which the
           handler has written. False turns that off. Name a session, a function that returns it, or its argument, to wait also for
@@ -466,7 +490,14 @@ class AsyncClient(ClusterCalls):
         from a periodic job over your pending rows. `reconcile` does not replace that, because a call that fails before its
         request leaves no record.
         Send `holdfast.current_grant().idempotency_key` to the provider. The arguments are stored until the key is finished,
-        and `find`, the handler and `book` each get their own copy of them.
+        and `find`, the handler and `book` each get their own copy of them. They must be plain data or objects such as
+        dataclasses, without secrets, and fit in 4,096 bytes, which every caller that may read the key can see. Pass a row's id,
+        not the row. An object's class must be in the parameter's annotation, or else be a global name of the handler's module.
+
+        The outcome is kept for 30 days after the payment is finished, and each `settle` restarts that time. `no_effect` lets the
+        next call send even with `resend_for=0`, so list nothing that the handler can also raise after its request.
+
+        With asyncio, `find` and `book` may also be plain functions, which then run on the event loop.
 
         Args:
             key: A template such as `"payments/{order.id}/collect"`, filled from the arguments.
@@ -568,6 +599,13 @@ class AsyncClient(ClusterCalls):
         Doubts come before routine checks. A handler whose lookups keep failing rests, and then its other keys are skipped.
         The pass stores a heartbeat for each key template, so that `holdfast doctor` can tell when `reconcile` last ran.
 
+        `keep` also stores an argument that the key has as `{order}`, but not as `{order.id}`. Without `keep`, every required
+        argument must appear in the key, be compared, and be annotated as `str` or `int`. A required argument that was not stored
+        raises when `recover` uses it, and an optional one gets its default. Such a lookup can store a result, but its "not found"
+        decides nothing, so keep every argument that `payload` compares.
+
+        With asyncio, `recover` or `find` is cancelled after 5 minutes.
+
         For a `payment` handler, the pass calls `find` and `book`, and resends a missing payment within `resend_for`.
         `reopen_after` and `rerun` do not apply to payments. For a method, "not found" decides nothing unless the key or `payload`
         reads the instance, because another instance may have made the call.
@@ -580,7 +618,7 @@ class AsyncClient(ClusterCalls):
         * `rerun`: Whether to run the handler instead of reopening the key.
         * `rerun_within`: Seconds after the first attempt until `rerun` stops and leaves the key to an operator; the default is 23
           hours. Keep it below the time for which the provider remembers an idempotency key.
-        * `rate`: The maximum provider lookups per second; the default is 500.
+        * `rate`: The maximum provider lookups per second, for all handlers together; the default is 500.
         * `concurrency`: The number of lookups at a time. The default is 1, with which they run in the calling task or thread.
         * `on_progress`: Called after each key with its `ReconciledKey`, the number of keys so far, and their total.
 

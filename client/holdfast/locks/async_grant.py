@@ -100,7 +100,7 @@ class AsyncGrant(Grant):
 
         If this hold fails, expires or is forced, the next holder reads the value as `previous_checkpoint`. A clean release
         or `complete` deletes it. On return a quorum has it on disk. Each checkpoint replaces the last, but a delayed
-        request never replaces a newer one.
+        request never replaces a newer one. At its limit on checkpoints, the cluster drops those of failed holds.
 
         Args:
             value: Up to 4,096 bytes of text.

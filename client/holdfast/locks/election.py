@@ -268,7 +268,7 @@ class Leadership(NotACondition):
     async def resign(self) -> bool:
         """Give up the leadership now.
 
-        Leaving the block afterwards raises nothing. If the campaign has re-entered a lock, that lock stays held.
+        The block keeps running, and leaving it raises nothing. If the campaign has re-entered a lock, that lock stays held.
 
         Returns:
             True if the cluster acknowledged the release. False if the leadership had already ended, or the release is still being

@@ -83,13 +83,16 @@ class LockOptions:
       own note. A cluster and `memory://` detect deadlocks by this text, so there it describes the task or thread: further locks
       show the note of its first lock, or none if that had none, until it holds no lock.
     * `reentrant`: Whether a task or thread that already holds the keys may enter again, with a grant of its own. A shared lock
-      does so without this option if it would otherwise queue behind a writer.
+      does so without this option if it would otherwise queue behind a writer. A re-entry cannot add keys, or change the mode or
+      the limit, and the last use to end releases the lock. The `sync_to_async` calls of one task count as one caller.
     * `mode`: `"exclusive"` or `"shared"`.
     * `limit`: The number of permits, which makes a shared lock a semaphore.
     * `on_unclean`: What follows if this hold expires or is forced. `"grant"` serves the next waiter, `"delay"` closes the
       keys for a while, and `"refuse"` closes them until an operator resolves them.
     * `delay`: Seconds to keep the keys closed with `on_unclean="delay"`.
-    * `require_clean`: Whether to refuse the acquire if the previous hold ended uncleanly.
+    * `require_clean`: Whether to raise `InDoubt` if the previous hold ended uncleanly and is not resolved. This is weaker than
+      `on_unclean="refuse"`: a worker without this option still gets the lock, and its clean release, though not a failed one,
+      clears the unclean end. Also, a cluster remembers only `unclean_max` such ends, or `previous_max` for keys of the Redis port.
     * `on_at_risk`: Called with the grant and the seconds left when this lock is about to be lost.
     * `on_lost`: Called with the grant when this lock is lost.
     * `unclean_on_error`: Whether an exception in the block is an unclean end, for `on_unclean` and `require_clean`.

@@ -30,6 +30,17 @@ def instrument(
 ) -> None:
     """Emit spans and histograms from all clients of this process. A further call replaces the arguments.
 
+    `holdfast.once` is the parent of a call's other spans. The spans of granted acquires and of holds also have `holdfast.token`
+    and `holdfast.mode`. A span has the error status and `error.type` if the caller gets an exception other than `AlreadyDone`,
+    `Pending` or a cancellation, but never its message. A handler that has run keeps the outcome `executed` in its span.
+
+    The key templates of one call are joined by commas. A process labels its first 100 templates, and at most 10 of one function;
+    further ones are `(other)`.
+
+    A blocking acquire is slower if its span is recorded, so for histograms alone, set up no tracer provider. An exporter's
+    exception is logged, and never reaches the caller. The instrumentors of database drivers, SQLAlchemy and aiohttp start no
+    traces for Holdfast's own requests, with or without this call.
+
     Args:
         tracer_provider: The provider of the spans. The default is the global one, which records nothing until it is set up.
         meter_provider: The provider of the histograms, with the same default.

@@ -18,7 +18,8 @@ NEEDS_A_PERSON: Final = "needs a person"
 class StuckLog:
     """Logs one ERROR for each key and problem. A key beyond the rate is not remembered, so that its next try logs it.
 
-    It takes no mutex, so any thread may use it. A race only logs a few lines more.
+    The rate is `ERRORS_PER_MINUTE` for each handler and process. The log takes no mutex, so any thread may use it.
+    A race only logs a few lines more.
     """
 
     def __init__(self) -> None:

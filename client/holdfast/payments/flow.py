@@ -3,6 +3,15 @@
 Each operation locks the key, asks the provider with `find`, records the outcome, calls `book`, and stores the result.
 The operations differ in whether they may send the payment.
 
+A first call costs three commits in the store. It costs four with `resend_for=0`, after a wait for its keys, during a verification
+period, or after `find` has returned `UNKNOWN` for a new key. An outcome that is recorded but not booked is booked even if `find`
+fails; `settle` then raises that error. A contradicted payment returns its recorded outcome, or `Processing` if that follows
+`Declined` or `Reversed`.
+
+Keys are shared with a `once` handler of the same template. Its pending key counts as processing, and for its key in doubt,
+`resend_for` counts from the end of the first attempt. That handler in turn reads `Paid` as the reference, and raises `InDoubt` for
+an unfinished payment. For `Declined` and `Reversed`, it raises the class of that name in `final`, or else `ResultNotReadable`.
+
 Invariants:
 * A payment is sent only after the attempt is durably recorded and `find` has found nothing. It is never sent for a pending key,
   and recording any outcome makes the key pending.

@@ -73,6 +73,9 @@ class Paid(_OutcomeBase):
 class Declined(_OutcomeBase):
     """The provider has refused the payment. The payment is not resent, but may still become `Paid`, say after authentication.
 
+    Do not create it in the `except` block of a timeout, a connection error or a 5xx: the call raises that error instead. If the
+    provider really declines in that way, create it after the block.
+
     Attributes:
         reason: The provider's code or message, as one line of at most 200 bytes. `not_found` if the provider got no request.
 

@@ -100,6 +100,9 @@ class Restarted:
 class HistoryGap:
     """A range of events that the responding node has lost to disk damage. Another node may still have these events.
 
+    A query that meets the damage goes to another node, but an export that has begun breaks off. Another node inherits a gap only
+    through the damaged node's snapshot or backup.
+
     Attributes:
         first_revision: The first lost revision.
         last_revision: The last lost revision.

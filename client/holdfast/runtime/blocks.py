@@ -12,8 +12,10 @@ has removed it. A traceback cannot delay the report, because no frame refers to 
 
 Invariant: only a *call* of `__exit__` ends a block. One that is dropped, as after `ExitStack.pop_all`, may belong to running work.
 
-Beside the cases in docs/reference/client.md, a signal handler can cause this trouble elsewhere in the client:
+A signal handler can still cause this trouble:
 
+* The lock can stay held if it raises in `ExitStack` or the program's own wrapper, just as an `async with` block begins to exit, or
+  a second time during the cleanup. Under asyncio, a program should use `loop.add_signal_handler` and cancel the task instead.
 * If it raises during a blocking client's first call, in `memory://` under asyncio, or in `MemoryGuard`, an internal mutex may stay
   locked.
 * If it raises an `OSError`, such as `TimeoutError`, just as redis-py polls its socket, redis-py discards the exception, and the

@@ -37,6 +37,8 @@ def is_work_failure(error: BaseException | None) -> bool:
 def release_on_sigterm() -> bool:
     """Turn SIGTERM into a normal exit with status 143, so that locks are released instead of expiring.
 
+    SIGTERM raises `SystemExit` in the main thread, whose open blocks end as failed holds. Other threads are not interrupted.
+
     Call it once in the main thread, before the work starts. As at any exit, Python waits for non-daemon threads. After
     SIGKILL or a crash, locks still expire with their TTL.
 

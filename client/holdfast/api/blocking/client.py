@@ -119,6 +119,7 @@ def connect_sync(
     """Create a blocking client for use with `with`. No connection is opened yet.
 
     Any number of threads may share the client. Callbacks run on worker threads, so they may block and use the client.
+    Keep them short, because the blocking clients of a process share 32 such threads.
     """
     return Client(
         settings_of(
@@ -491,7 +492,7 @@ class Client(BlockingClusterCalls, GuardedBlock["LoopThread"]):
         """Close the client and its sessions, releasing their locks, and stop the background thread.
 
         Locks held by another running task or thread, or by a running `once` handler, are left to expire instead, because that
-        work cannot be stopped.
+        work cannot be stopped. A client that is still open at the program's exit is closed then, within 10 s.
         """
         forks.count_forks()
         self._is_closed = True

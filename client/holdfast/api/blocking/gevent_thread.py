@@ -4,6 +4,9 @@ A patched `threading.Thread` is a greenlet, which cannot host the loop: asyncio 
 it to every greenlet there, a busy greenlet would stop the renewals, and greenlets survive a fork. The loop therefore runs on a
 native thread with its own hub.
 
+Callbacks run as greenlets of the main thread, or on the client's thread if its first call came from another native thread. A
+database driver that does not yield waits on native threads. `gevent.wait()` without arguments returns only after the client closes.
+
 Invariants:
 * A gevent object is used only by the thread that created it. The exception is `send` of an async watcher, which is thread-safe.
 * A watcher is closed by its own hub, after the last `send`.

@@ -1,6 +1,9 @@
 """Conversion of an exception's attributes and `args` to JSON with type tags and back, leaving out secrets.
 
 Invariant: neither encoding nor decoding raises. A value that is unsafe, unknown or unreadable becomes None.
+
+That includes HTTP bodies, headers and credentials. An SDK's objects come back as read-only copies, and a nested error as a plain
+`Exception`. If an error exceeds the size of a result, its largest values are shortened or dropped.
 """
 
 from __future__ import annotations
