@@ -80,7 +80,11 @@ class Ledger:
     """A double-entry payment ledger in one database. Every method blocks for one transaction.
 
     Threads may share a ledger, and a forked child opens connections of its own. A write raises `RuntimeError` if it needs a
-    lock that a fence guard has taken in the caller's open transaction.
+    lock that a fence guard has taken in the caller's open transaction: the same key's row in the table `fences`, or the same SQLite
+    file. If the ledger cannot tell that the transaction is its caller's, the write times out instead.
+
+    A capture moves its amount from the account `customers/<id>` to `revenue`. A write takes a grant, or lock keys and a fence. For
+    a grant of the HTTP API, pass `grant["keys"]` and `fence=grant["fence"]`.
     """
 
     def __init__(

@@ -8,6 +8,7 @@
 * `postgres`, `redis`: server fixtures, and a PostgreSQL standby.
 * `pgbouncer`, `rabbitmq`, `web_servers`: other servers. Their tests use the `external_programs` fixture.
 * `providers`, `stripe_provider`: fake providers for `once` and `payment`, and a server around the mock of Stripe.
+* `provider_examples`: loads the handlers of examples/providers.
 * `django_projects`: writes the settings of a Django project, and runs its programs in a subprocess.
 * `releases`: the source of the previous release.
 * `proxy`: a TCP proxy that loses replies and cuts connections.

@@ -28,6 +28,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 import holdfast
 from holdfast import DAY, Declined, Paid
 from holdfast_ledger import REFUND, AsyncLedger, Ledger
+from kit.provider_examples import load_provider_example
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -442,22 +443,20 @@ class StripeDispute(StripeService):
         return self.settle(order)
 
 
-class ProvidersPage(Program):
-    """A handler of docs/guide/providers.md. tests/project/examples/test_providers_page.py runs it with the real SDK."""
+class ProviderExample(Program):
+    """A handler of examples/providers. tests/project/examples/test_providers.py runs it with the real SDK."""
 
-    def load(self, stack: ExitStack, block: int, **names: Any) -> None:
-        page = "docs/guide/providers.md"
-        blocks = BLOCK.findall(read_page(page))
+    def load(self, stack: ExitStack, program: str, **names: Any) -> None:
         self.books: dict[str, int] = {}
         names |= {"hf": self.hf, "DATABASE": ":memory:", "RETURN_URL": "shop"}
-        self.page = SimpleNamespace(**run_source(blocks[0] + blocks[block], page, **names))
-        stack.enter_context(closing(self.page.db))
+        self.example = load_provider_example(program, **names)
+        stack.enter_context(closing(self.example.db))
 
     def read_net(self, payment: str) -> int:
         return self.books.get(payment, 0)
 
 
-class PayPal(ProvidersPage):
+class PayPal(ProviderExample):
     """PayPal's checkout, whose customer approves each order at once."""
 
     def __init__(self, stack: ExitStack) -> None:
@@ -466,7 +465,9 @@ class PayPal(ProvidersPage):
         orders = SimpleNamespace(
             create_order=self._create, get_order=self._get, capture_order=self._capture
         )
-        self.load(stack, 1, paypal=SimpleNamespace(orders=orders), book=self._book)
+        self.load(
+            stack, "paypal_capture.py", paypal=SimpleNamespace(orders=orders), book=self._book
+        )
 
     def _book(self, payment: str, value: str, _currency: str, outcome: holdfast.Outcome) -> None:
         self.books[payment] = int(value) if isinstance(outcome, Paid) else 0
@@ -493,13 +494,13 @@ class PayPal(ProvidersPage):
         )
 
     def deliver(self, order: Order) -> object:
-        return self.page.pay(order.payment, str(order.amount), "EUR")
+        return self.example.pay(order.payment, str(order.amount), "EUR")
 
     def settle(self, order: Order) -> object:
-        return self.hf.settle(self.page.capture, order.payment, str(order.amount), "EUR")
+        return self.hf.settle(self.example.capture, order.payment, str(order.amount), "EUR")
 
 
-class Adyen(ProvidersPage):
+class Adyen(ProviderExample):
     """Adyen's payment, whose webhook first brings the event of the transfer's present status."""
 
     has_lookup = False
@@ -508,7 +509,7 @@ class Adyen(ProvidersPage):
         super().__init__(stack)
         api = SimpleNamespace(payments_api=SimpleNamespace(payments=self._send))
         names = {"adyen": SimpleNamespace(checkout=api), "MERCHANT": "shop", "HMAC_KEY": "00"}
-        self.load(stack, 2, book=self._book, **names)
+        self.load(stack, "adyen_webhook.py", book=self._book, **names)
 
     def _book(self, payment: str, amount: Any, _method: Any, outcome: holdfast.Outcome) -> None:
         self.books[payment] = amount["value"] if isinstance(outcome, Paid) else 0
@@ -520,7 +521,7 @@ class Adyen(ProvidersPage):
         return SimpleNamespace(message={"resultCode": code, "pspReference": it["id"]})
 
     def deliver(self, order: Order) -> object:
-        return self.page.collect(order.payment, {"value": order.amount, "currency": "EUR"}, {})
+        return self.example.collect(order.payment, {"value": order.amount, "currency": "EUR"}, {})
 
     def settle(self, order: Order) -> object:
         it = self.bank.find(order.payment)
@@ -534,6 +535,6 @@ class Adyen(ProvidersPage):
             "eventCode": "CAPTURE_FAILED" if it["status"] == "returned" else "AUTHORISATION",
             "success": "false" if it["status"] == "failed" else "true",
         }
-        signature = self.page.generate_notification_sig(event, "00").decode()
+        signature = self.example.generate_notification_sig(event, "00").decode()
         event["additionalData"] = {"hmacSignature": signature}
-        return self.page.receive({"notificationItems": [{"NotificationRequestItem": event}]})
+        return self.example.receive({"notificationItems": [{"NotificationRequestItem": event}]})

@@ -1,4 +1,4 @@
-"""Tests that follow docs/guide/queue-worker.md as its reader does, and check the outcomes of its table.
+"""Tests that follow docs/guide/queue-worker.md as its reader does, and check the outcome of each kind of message.
 
 test_queue_worker_faults.py runs the same worker under random faults.
 """
@@ -101,7 +101,7 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
         yield worker
 
 
-def test_worker_gives_each_kind_of_message_the_outcome_of_the_table(worker: Worker) -> None:
+def test_worker_gives_each_kind_of_message_its_outcome(worker: Worker) -> None:
     deliveries = [
         (REFUND, "retry"),
         (CAPTURE, "done"),

@@ -44,8 +44,10 @@ def run_commands(commands: str, folder: Path) -> str:
     return done.stdout
 
 
-def test_program_of_the_page_is_the_example() -> None:
-    assert BLOCKS[0] == ("python", (EXAMPLE / "billing.py").read_text())
+def test_code_of_the_page_is_part_of_the_example() -> None:
+    language, code = BLOCKS[0]
+    assert language == "python"
+    assert code in (EXAMPLE / "billing.py").read_text()
 
 
 @pytest.mark.slow

@@ -1,22 +1,14 @@
-"""Small mocks of the PayPal and Adyen APIs on the loopback interface, for the code of docs/guide/providers.md."""
+"""Small mocks of the PayPal and Adyen APIs on the loopback interface, for the handlers of examples/providers."""
 
 from __future__ import annotations
 
 import base64
 import hmac
 import json
-import re
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from pathlib import Path
 
-PAGE = Path(__file__).parents[3] / "docs" / "guide" / "providers.md"
 HMAC_KEY = "0123456789ABCDEF"
 MERCHANT = "Bookshop"
-
-
-def read_blocks():
-    """Return the page's common code, its PayPal handler and its Adyen handler."""
-    return re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 
 
 class Account:

@@ -1,4 +1,4 @@
-"""Checks the table of crashes and timeouts in docs/internals/row-lock.md. Each scenario returns its cell."""
+"""Checks the table of crashes and timeouts in comparison.py. Each scenario returns its cell."""
 
 from contextlib import contextmanager
 from functools import partial
@@ -10,7 +10,7 @@ from holdfast_coordinator.local_cluster import find_free_ports
 from kit.pgbouncer import PgBouncer
 from kit.waiting import WITHIN_SECONDS, block_until
 
-from .comparison import play_table, read_table
+from .comparison import RESULTS, play_table
 from .rig import SHORT_LEASE, Customer, open_shop
 
 pytestmark = pytest.mark.release
@@ -149,7 +149,7 @@ def pay_without_cluster(shop):
     return describe(customer)
 
 
-def test_each_design_behaves_as_the_page_states(postgres_server, tmp_path, request):
+def test_each_design_behaves_as_listed(postgres_server, tmp_path, request):
     url = postgres_server.new_database()
     request.addfinalizer(lambda: postgres_server.drop_database(url))
     with PgBouncer(postgres_server) as pool, open_shop(tmp_path, url) as shop:
@@ -169,4 +169,4 @@ def test_each_design_behaves_as_the_page_states(postgres_server, tmp_path, reque
             "neither keys nor lookup; `book` fails once": fail_to_book_without_lookup,
             "Holdfast uses a cluster, which is unreachable": pay_without_cluster,
         }
-        assert play_table(shop, scenarios) == read_table("Crashes and timeouts")
+        assert play_table(shop, scenarios) == RESULTS["Crashes and timeouts"]

@@ -1,4 +1,4 @@
-"""Checks the tables of late outcomes, reversals and restores in docs/internals/row-lock.md. Each scenario returns its cell."""
+"""Checks the tables of late outcomes, reversals and restores in comparison.py. Each scenario returns its cell."""
 
 from functools import partial
 
@@ -7,7 +7,7 @@ import requests
 
 import holdfast
 
-from .comparison import play_table, read_table
+from .comparison import RESULTS, play_table
 from .rig import SHORT_LEASE, Clerk, Customer, open_shop
 
 pytestmark = pytest.mark.release
@@ -104,7 +104,7 @@ def reverse_charge_during_stall(shop):
     return judge(customer, "Cancelled", [])
 
 
-def test_each_design_handles_late_outcomes_and_reversals_as_the_page_states(shop):
+def test_each_design_handles_late_outcomes_and_reversals_as_listed(shop):
     scenarios = {
         "a debit succeeds later; webhook lost": partial(
             finish_debit_without_webhook, method="pm_debit_succeeds", status="Paid", moves=[20]
@@ -123,7 +123,7 @@ def test_each_design_handles_late_outcomes_and_reversals_as_the_page_states(shop
         "a refund is reversed; webhook lost": partial(reverse_refund, has_webhook=False),
         "a charge is reversed; a stalled worker then gets its earlier success": reverse_charge_during_stall,
     }
-    assert play_table(shop, scenarios) == read_table("Late outcomes and reversals")
+    assert play_table(shop, scenarios) == RESULTS["Late outcomes and reversals"]
 
 
 def connect_to_store(shop, server):
@@ -179,7 +179,7 @@ def lose_order(shop, server, **variant):
     ("heading", "has_second_database"),
     [("A restore of the only database", False), ("A restore that spares the records", True)],
 )
-def test_each_design_handles_a_restore_as_the_page_states(
+def test_each_design_handles_a_restore_as_listed(
     shop, postgres_server, heading, has_second_database
 ):
     setup = {"server": postgres_server, "has_second_database": has_second_database}
@@ -191,4 +191,4 @@ def test_each_design_handles_a_restore_as_the_page_states(
         "the reversal of a refund": partial(lose_reversal, **setup),
         "the order; the customer orders again": partial(lose_order, **setup),
     }
-    assert play_table(shop, scenarios) == read_table(heading)
+    assert play_table(shop, scenarios) == RESULTS[heading]

@@ -6,8 +6,10 @@ import re
 import psycopg
 import pytest
 
-from .comparison import DESIGNS, read_table
+from .comparison import DESIGNS, RESULTS
 from .rig import EXAMPLE, ROOT, build_environment, run_python
+
+COMPARISON = (ROOT / "docs/guide/why-holdfast.md").read_text()
 
 COMMANDS = """
 from django.core.management import execute_from_command_line as run
@@ -36,7 +38,17 @@ def count_lines(path):
 
 def test_line_counts_of_the_comparison_equal_those_of_the_designs():
     counts = [str(count_lines(path)) for path in DESIGNS.values()]
-    assert read_table("The three designs") == {"lines of code": counts}
+    assert re.findall(r", (\d+) lines,", COMPARISON) == counts
+
+
+def test_table_of_the_comparison_has_every_result_in_which_the_designs_differ():
+    words = {"paid": "correct", "charged, pending": "pending", "after the recheck": "recheck"}
+    results = [row for table in RESULTS.values() for row in table.values()]
+    differing = [[words.get(cell, cell) for cell in row] for row in results if len(set(row)) > 1]
+    lines = re.findall(r"^\| (.*) \|$", COMPARISON.replace("**", ""), re.MULTILINE)
+    head, _, *rows = (line.split(" | ")[1:] for line in lines if line.count(" | ") == len(DESIGNS))
+    assert (head, sorted(rows)) == (list(DESIGNS), sorted(differing))
+    assert f"plays {len(results)} scenarios" in COMPARISON
 
 
 @pytest.mark.slow

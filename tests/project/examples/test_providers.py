@@ -1,4 +1,4 @@
-"""Tests of the handlers in docs/guide/providers.md with the providers' real SDKs, checked against mock servers."""
+"""Tests of the handlers in examples/providers with the providers' real SDKs, checked against mock servers."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import holdfast
 from holdfast import Declined, Paid, Processing, Reversed
 from holdfast.testing import Cluster, check_handler
 from holdfast_coordinator.local_cluster import find_free_ports
+from kit.provider_examples import load_provider_example
 
 from . import provider_mocks as mocks
 
@@ -51,18 +52,16 @@ def _only_loopback(monkeypatch):
 
 
 class Shop:
-    """Runs one handler of the page on a simulated cluster, against a new account of the mock."""
+    """Runs one handler on a simulated cluster, against a new account of the mock."""
 
-    def __init__(self, server, account_class, block, stack, **names):
+    def __init__(self, server, account_class, program, stack, **names):
         self.server, self.account_class, self.stack = server, account_class, stack
         self.cluster = stack.enter_context(Cluster())
         self.books = {}
         self.hf = stack.enter_context(self.cluster.connect_sync(ttl=DAY))
         names |= {"hf": self.hf, "book": self.book, "DATABASE": ":memory:", "RETURN_URL": "shop"}
-        blocks = mocks.read_blocks()
-        exec(compile(blocks[0] + blocks[block], "providers.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
-        self.page = SimpleNamespace(**names)
-        stack.enter_context(closing(self.page.db))
+        self.example = load_provider_example(program, **names)
+        stack.enter_context(closing(self.example.db))
         self.reset()
 
     def book(self, payment, *arguments):
@@ -71,11 +70,11 @@ class Shop:
     def reset(self):
         self.account = self.server.account = self.account_class(self.cluster.now)
         self.books.clear()
-        db = self.page.db
+        db = self.example.db
         for (table,) in db.execute(
             "SELECT name FROM sqlite_master WHERE type = 'table'"
         ).fetchall():
-            db.execute(f"DELETE FROM {table}")  # noqa: S608 - the page's own tables
+            db.execute(f"DELETE FROM {table}")  # noqa: S608 - the example's own tables
 
     def list_booked(self):
         return [each.reference for each in self.books.values() if isinstance(each, Paid)]
@@ -89,11 +88,11 @@ class Shop:
         assert not self.hf.closures("payments/").closed
 
     def approve(self, order=ORDER):
-        self.account.approve(self.page.pay(*order).action)
+        self.account.approve(self.example.pay(*order).action)
 
     def notify(self, *events):
         for each in events or self.account.events:
-            self.page.receive(mocks.sign(each))
+            self.example.receive(mocks.sign(each))
 
     def check(self, handler, arguments, **options):
         check_handler(
@@ -117,7 +116,7 @@ def paypal(server, monkeypatch):
     credentials = ClientCredentialsAuthCredentials("id", "secret")
     client = PaypalServersdkClient(client_credentials_auth_credentials=credentials)
     with ExitStack() as stack:
-        yield Shop(server, mocks.PayPal, 1, stack, paypal=client)
+        yield Shop(server, mocks.PayPal, "paypal_capture.py", stack, paypal=client)
 
 
 @pytest.fixture
@@ -128,7 +127,7 @@ def adyen(server):
     client.checkout.payments_api.baseUrl = server.url
     names = {"adyen": client, "MERCHANT": mocks.MERCHANT, "HMAC_KEY": mocks.HMAC_KEY}
     with ExitStack() as stack:
-        yield Shop(server, mocks.Adyen, 2, stack, **names)
+        yield Shop(server, mocks.Adyen, "adyen_webhook.py", stack, **names)
 
 
 def fail(shop, fault, call, *arguments):
@@ -147,7 +146,7 @@ def fail(shop, fault, call, *arguments):
 
 
 def test_paypal_gives_one_link_and_captures_once_after_the_approval(paypal):
-    pay = paypal.page.pay
+    pay = paypal.example.pay
     assert [pay(*ORDER).action, pay(*ORDER).action] == ["approve/O1"] * 2
     paypal.assert_paid()
     paypal.approve()
@@ -159,9 +158,9 @@ def test_paypal_gives_one_link_and_captures_once_after_the_approval(paypal):
 
 
 def test_paypal_order_whose_response_was_lost_is_never_offered(paypal):
-    fail(paypal, "lost response", paypal.page.pay, *ORDER)
+    fail(paypal, "lost response", paypal.example.pay, *ORDER)
     paypal.approve()
-    assert paypal.page.pay(*ORDER) == Paid("C-O2")
+    assert paypal.example.pay(*ORDER) == Paid("C-O2")
     paypal.assert_paid("C-O2")
 
 
@@ -171,32 +170,32 @@ def test_paypal_capture_without_a_response_is_found_inside_and_after_the_window(
     paypal, fault, seconds
 ):
     paypal.approve()
-    fail(paypal, fault, paypal.page.pay, *ORDER)
+    fail(paypal, fault, paypal.example.pay, *ORDER)
     paypal.cluster.advance_sync(seconds)
-    assert paypal.page.pay(*ORDER) == Paid("C-O1")
+    assert paypal.example.pay(*ORDER) == Paid("C-O1")
     paypal.assert_paid("C-O1")
     assert paypal.account.writes == 2
 
 
 def test_paypal_approved_order_whose_capture_never_arrived_is_captured_by_reconcile(paypal):
     paypal.approve()
-    fail(paypal, "lost request", paypal.page.pay, *ORDER)
-    paypal.hf.reconcile(paypal.page.capture, older_than=0)
+    fail(paypal, "lost request", paypal.example.pay, *ORDER)
+    paypal.hf.reconcile(paypal.example.capture, older_than=0)
     paypal.assert_paid("C-O1")
 
 
 def test_paypal_order_that_is_gone_after_a_lost_response_stays_in_doubt(paypal):
     paypal.approve()
-    fail(paypal, "lost response", paypal.page.pay, *ORDER)
+    fail(paypal, "lost response", paypal.example.pay, *ORDER)
     paypal.account.orders.clear()
     paypal.cluster.advance_sync(8 * HOUR)
-    paypal.hf.reconcile(paypal.page.capture, older_than=0)
+    paypal.hf.reconcile(paypal.example.capture, older_than=0)
     assert [each.by for each in paypal.hf.closures("payments/").closed] == ["in_doubt"]
     assert paypal.books == {}
 
 
 def test_paypal_declined_instrument_is_never_captured_again_and_a_new_payment_succeeds(paypal):
-    pay, second = paypal.page.pay, ("p-2", *ORDER[1:])
+    pay, second = paypal.example.pay, ("p-2", *ORDER[1:])
     paypal.approve()
     paypal.account.capture_status = "INSTRUMENT_DECLINED"
     assert pay(*ORDER) == Declined("INSTRUMENT_DECLINED")
@@ -212,7 +211,7 @@ def test_paypal_declined_instrument_is_never_captured_again_and_a_new_payment_su
 @pytest.mark.parametrize("other", [("p-1", "500.00", "EUR"), ("p-1", "50.00", "GBP")])
 def test_paypal_order_of_another_amount_or_currency_is_not_captured(paypal, other):
     paypal.approve()
-    for call in (paypal.page.pay, paypal.page.capture):
+    for call in (paypal.example.pay, paypal.example.capture):
         with pytest.raises(ValueError, match=r"is for 50\.00 EUR"):
             call(*other)
     paypal.assert_paid()
@@ -223,12 +222,12 @@ def test_paypal_order_of_another_amount_or_currency_is_not_captured(paypal, othe
 )
 def test_paypal_webhooks_in_any_order_settle_a_pending_capture(paypal, status, outcome):
     paypal.approve()
-    assert paypal.hf.settle(paypal.page.capture, *ORDER) is holdfast.NOT_DONE
+    assert paypal.hf.settle(paypal.example.capture, *ORDER) is holdfast.NOT_DONE
     paypal.account.capture_status = "PENDING"
-    assert paypal.page.pay(*ORDER) == Processing()
+    assert paypal.example.pay(*ORDER) == Processing()
     paypal.account.decide(status)
-    assert paypal.hf.settle(paypal.page.capture, *ORDER) == outcome
-    assert paypal.page.pay(*ORDER) == outcome  # a late CHECKOUT.ORDER.APPROVED
+    assert paypal.hf.settle(paypal.example.capture, *ORDER) == outcome
+    assert paypal.example.pay(*ORDER) == outcome  # a late CHECKOUT.ORDER.APPROVED
     assert (paypal.books, paypal.account.writes) == ({"p-1": outcome}, 2)
 
 
@@ -243,12 +242,12 @@ def test_paypal_handler_passes_the_checker(paypal):
         unit = {"amount": {"value": ORDER[1], "currency_code": ORDER[2]}}
         paypal.account.execute("/v2/checkout/orders", {"purchase_units": [unit]})
         paypal.account.approve("O1")
-        paypal.page.db.execute("INSERT INTO orders VALUES ('p-1', 'O1', NULL)")
+        paypal.example.db.execute("INSERT INTO orders VALUES ('p-1', 'O1', NULL)")
 
     paypal.check(
-        paypal.page.capture,
+        paypal.example.capture,
         ORDER,
-        provider=paypal.page.paypal.orders,
+        provider=paypal.example.paypal.orders,
         reset=reset,
         errors=[requests.ReadTimeout(), server_error],
     )
@@ -262,7 +261,7 @@ def test_paypal_handler_passes_the_checker(paypal):
 )
 def test_adyen_duplicates_webhooks_and_a_lost_record_send_nothing(adyen, result, outcome):
     adyen.account.result = result
-    collect = adyen.page.collect
+    collect = adyen.example.collect
     assert [collect(*PAYMENT), collect(*PAYMENT)] == [outcome] * 2
     adyen.lose_records()
     assert collect(*PAYMENT) == outcome
@@ -272,30 +271,30 @@ def test_adyen_duplicates_webhooks_and_a_lost_record_send_nothing(adyen, result,
 
 def test_adyen_redirect_gives_every_caller_the_action_until_the_webhook_arrives(adyen):
     adyen.account.result = "RedirectShopper"
-    assert [adyen.page.collect(*PAYMENT).action["url"] for _ in range(2)] == ["bank"] * 2
+    assert [adyen.example.collect(*PAYMENT).action["url"] for _ in range(2)] == ["bank"] * 2
     adyen.account.report("AUTHORISATION")
     adyen.notify()
     adyen.assert_paid("PSP1")
-    assert (adyen.page.collect(*PAYMENT), adyen.account.writes) == (Paid("PSP1"), 1)
+    assert (adyen.example.collect(*PAYMENT), adyen.account.writes) == (Paid("PSP1"), 1)
 
 
 @pytest.mark.parametrize("fault", ["lost request", "lost response", "500", "garbled"])
 def test_adyen_request_without_a_response_is_repeated_inside_the_window(adyen, fault):
-    fail(adyen, fault, adyen.page.collect, *PAYMENT)
+    fail(adyen, fault, adyen.example.collect, *PAYMENT)
     adyen.cluster.advance_sync(5 * DAY)
-    assert adyen.page.collect(*PAYMENT) == Paid("PSP1")
+    assert adyen.example.collect(*PAYMENT) == Paid("PSP1")
     adyen.assert_paid("PSP1")
 
 
 @pytest.mark.parametrize("is_record_lost", [False, True])
 def test_adyen_lost_response_waits_for_the_webhook_after_the_window(adyen, is_record_lost):
-    fail(adyen, "lost response", adyen.page.collect, *PAYMENT)
+    fail(adyen, "lost response", adyen.example.collect, *PAYMENT)
     adyen.cluster.advance_sync(7 * DAY)
     if is_record_lost:
         adyen.lose_records()
     with pytest.raises(holdfast.InDoubt):
-        adyen.page.collect(*PAYMENT)
-    adyen.hf.reconcile(adyen.page.collect, older_than=0)
+        adyen.example.collect(*PAYMENT)
+    adyen.hf.reconcile(adyen.example.collect, older_than=0)
     assert (adyen.books, adyen.account.writes) == ({}, 1)
     adyen.notify()
     adyen.assert_paid("PSP1")
@@ -312,21 +311,21 @@ def test_adyen_lost_response_waits_for_the_webhook_after_the_window(adyen, is_re
 )
 def test_adyen_webhooks_in_any_order_give_the_same_outcome(adyen, events, outcome, step):
     adyen.account.result = "RedirectShopper"
-    adyen.page.collect(*PAYMENT)
+    adyen.example.collect(*PAYMENT)
     for each in events:
         adyen.account.report(*each)
     adyen.notify(*adyen.account.events[::step] * 2)
-    assert adyen.page.collect(*PAYMENT) == outcome
+    assert adyen.example.collect(*PAYMENT) == outcome
     assert adyen.list_booked() == adyen.account.list_paid()
 
 
 def test_adyen_event_with_a_wrong_signature_account_reference_or_amount_books_nothing(adyen):
-    fail(adyen, "lost response", adyen.page.collect, *PAYMENT)
+    fail(adyen, "lost response", adyen.example.collect, *PAYMENT)
     (event,) = adyen.account.events
     altered = mocks.sign(event | {"success": "false"})
     altered["notificationItems"][0]["NotificationRequestItem"]["success"] = "true"
     with pytest.raises(PermissionError):
-        adyen.page.receive(altered)
+        adyen.example.receive(altered)
     adyen.notify(event | {"merchantAccountCode": "Other"}, event | {"merchantReference": "p-2"})
     for amount in ({"value": 50, "currency": "EUR"}, {"value": 5000, "currency": "GBP"}):
         with pytest.raises(ValueError, match="another amount"):
@@ -345,12 +344,12 @@ def test_adyen_handler_passes_the_checker(adyen):
         adyen.account.report("AUTHORISATION")
         adyen.account.replies.clear()
         for each in adyen.account.events:
-            adyen.page.db.execute("INSERT INTO events VALUES ('p-1', ?)", [json.dumps(each)])
+            adyen.example.db.execute("INSERT INTO events VALUES ('p-1', ?)", [json.dumps(each)])
 
     adyen.check(
-        adyen.page.collect,
+        adyen.example.collect,
         PAYMENT,
-        provider=adyen.page.adyen.checkout.payments_api,
+        provider=adyen.example.adyen.checkout.payments_api,
         reset=reset,
         later=deliver_events,
     )
