@@ -79,9 +79,11 @@ class _LedgerGuard(SqlGuard):
 class Ledger:
     """A double-entry payment ledger in one database. Every method blocks for one transaction.
 
-    Threads may share a ledger, and a forked child opens connections of its own. A write raises `RuntimeError` if it needs a
-    lock that a fence guard has taken in the caller's open transaction: the same key's row in the table `fences`, or the same SQLite
-    file. If the ledger cannot tell that the transaction is its caller's, the write times out instead.
+    Threads may share a ledger, and a forked child opens connections of its own. A child that was forked during a SQLite transaction
+    gets `UnsafeFile`. `os.fork` waits up to ten seconds to avoid that; under uWSGI, set `lazy-apps`.
+
+    A write raises `RuntimeError` if it needs a lock that a fence guard has taken in the caller's open transaction: the same key's
+    row in the table `fences`, or the same SQLite file. If the ledger cannot tell whose transaction that is, the write times out.
 
     A capture moves its amount from the account `customers/<id>` to `revenue`. A write takes a grant, or lock keys and a fence. For
     a grant of the HTTP API, pass `grant["keys"]` and `fence=grant["fence"]`.
@@ -99,6 +101,7 @@ class Ledger:
         Args:
             target: The path of a SQLite file, or a SQLAlchemy URL or engine. The ledger opens connections of its own as the
                 engine would. On PostgreSQL, `?schema=` names the schema. On a server, `?max_connections=` limits the connections.
+                The limit is 14 by default. After waiting 30 s for a connection, a call raises SQLAlchemy's `TimeoutError`.
                 `sqlite://` is an empty ledger in memory, for tests. Only an absolute path creates a file, with the mode 600.
             lock_wait_ms: How long a transaction waits for another one. A server gets five seconds more to respond.
             on_refused: Called with every `Stale`, in the thread that is refused.
@@ -177,7 +180,7 @@ class Ledger:
             reference: The provider's id of this capture, unique among the ledger's captures.
             exist_ok: Return an equal earlier booking, even a reversed one, instead of raising `Duplicate`. Customer, amount and
                 currency must match, and the reference if both have one. A booking that has no reference adopts this one.
-                Without an id or two references to compare, the lock keys must match too.
+                Without an id or two references to compare, the lock keys must match too, although one call may have further keys.
 
         Returns:
             The booking.
@@ -233,9 +236,10 @@ class Ledger:
             reference: The provider's id of this refund, unique among the ledger's refunds.
             exist_ok: Return an equal earlier booking, even a reversed one, instead of raising `Duplicate`. Customer, amount and
                 currency must match, and the reference if both have one. A booking that has no reference adopts this one.
-                Without an id or two references to compare, the lock keys must match too.
+                Without an id or two references to compare, the lock keys must match too, although one call may have further keys.
             already_moved: The provider has paid this refund, or the bank has taken the money, so book it even if it exceeds what
                 is left. It needs `reference`. A booking that was reversed before it had a reference is no repeat of it.
+                That raises `Duplicate`, so book such a refund under a second id.
 
         Returns:
             The booking.
@@ -522,6 +526,7 @@ class Ledger:
         Returns:
             The bookings, including reversed ones, ordered by payment, action and id. With `since`, they are ordered by
             `booked_at`, and the older bookings follow in the order of `reversed_at`. The page after the last is empty.
+            On PostgreSQL, the order of ids follows the database's collation.
 
         Raises:
             TypeError, ValueError: `limit` is not a positive integer, `since` is not an aware datetime, or `after` is no booking.
