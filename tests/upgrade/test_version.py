@@ -255,10 +255,8 @@ def test_chart_and_pages_name_the_current_version() -> None:
     assert [each for each in named if each[1] != holdfast.__version__] == []
 
 
-def test_upgrading_page_lists_every_format_level() -> None:
-    page = (ROOT / "docs/operations/upgrading.md").read_text()
-    section = page.partition("## Format levels")[2].partition("\n## ")[0]
-    listed = re.findall(r"^\| (\d+) \| ", section, re.MULTILINE)
+def test_module_to_which_the_upgrading_page_refers_lists_every_format_level() -> None:
+    listed = re.findall(r"^    (\d+) {2,}\w", levels.__doc__ or "", re.MULTILINE)
     assert list(map(int, listed)) == list(range(levels.LOWEST_LEVEL, levels.HIGHEST_LEVEL + 1))
 
 

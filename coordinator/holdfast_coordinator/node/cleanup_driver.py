@@ -2,6 +2,8 @@
 
 Each key that is cleaned up leaves a record and an event in memory until the next snapshot. Cleaning up a million keys at full speed
 would fill that backlog, and the node would refuse new work (`throttle.py`). So the cleanup waits for the snapshots instead.
+A million keys take a minute or two, or longer under a backlog. A request first removes the ended holds of its own keys, which
+delays other requests by up to 12 ms for each 1,000 keys.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 # 50 characters, and must be unique in the namespace.
 
 # The number of nodes. Three survive the loss of one, and five the loss of two. A single node is for trials only. The number can be
-# changed while the cluster serves (docs/operations/kubernetes.md).
+# changed while the cluster serves (docs/operations/kubernetes.md). A Job adds the new nodes, and needs members.tokenKey.
 replicas: 3
 
 # serve: the nodes run. stopped: there are no pods; use it instead of `kubectl scale`, which `helm upgrade` undoes. restore: the pods mount
@@ -56,12 +56,13 @@ secret:
   #   kubectl create secret generic holdfast --from-literal=cluster-secret="$(openssl rand -hex 32)"
   existingSecret: ""
   key: cluster-secret
-  # The key of a second valid secret, during a rotation (docs/operations/kubernetes.md).
+  # The key of a second valid secret. For each step of a rotation (docs/operations/security.md), set both keys and run `helm upgrade`.
   secondaryKey: ""
 
 # Further settings in the format of cluster.yml (docs/reference/configuration.md): http_tls, timing, snapshots, limits, quotas, raft_tls, ...
 # REQUIRED: either `access`, which lists the permitted callers (docs/operations/security.md), or `insecure` with its exact phrase.
 # `access` needs `http_tls`, or `encrypted_by: network` if a service mesh or the pod network encrypts.
+# A change restarts the pods one by one. To turn on `raft_tls`, go through `mode: stopped`. Replicated limits also need `holdfast limits`.
 settings: {}
 
 # The port for Redis lock clients, 7801 on both Services (docs/guide/redis-port.md). It follows `access`, `http_tls` and networkPolicy.clients.
@@ -112,6 +113,7 @@ monitoring:
   # no token is sent if settings.insecure, settings.access.metrics_open or a client certificate in tlsConfig is set.
   tokenKey: ""
   # The PodMonitor's tlsConfig: {ca: {secret: {name: holdfast-tls, key: ca.crt}}}, with `cert` and `keySecret` for a client certificate.
+  # Each node's certificate must cover its name under the Service RELEASE-holdfast-nodes, or else `serverName`.
   tlsConfig: {}
   prometheusRule: false
   labels: {}

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs, renews, upgrades or repairs the node of this bundle. Run it as root, on one machine after the other.
-# A second run changes nothing.
+# A second run changes nothing, and finishes one that was interrupted.
 #
 #   sh install.sh [--restore FILE] [--root FOLDER] [--replace] [--downgrade] [--allow-outage]
 #
@@ -10,6 +10,16 @@
 #   --replace       also replace files that were edited on this machine, or that came from a newer bundle; keeps numbered copies
 #   --downgrade     install the bundle's release even if the machine has a newer one
 #   --allow-outage  restart the node for another release even if the other nodes keep no quorum without it
+#
+# A new release is first tried beside the running one, and a failure there changes nothing. Leave room for three releases of about
+# 130 MB in /opt/holdfast. After a change of release, the script restarts the node, and waits up to 10 minutes until it is ready.
+# A node that you have stopped stays stopped.
+#
+# The script asks the nodes with the token of the backups. If they require client certificates, or have another authority, set
+# HOLDFAST_CERTIFICATE_FILE, HOLDFAST_KEY_FILE or HOLDFAST_CA_FILE in backup.env.
+#
+# To put a node in the place of another, first disable the other's unit, and move its data directory away. To undo a restore of
+# one machine, stop its node, move its data directory and /etc/holdfast/cluster.yml away, run this script, and replace the node.
 #
 # A new release gets the Python of the installed one if that is suitable, or else python3.14. PYTHON=... chooses another.
 #

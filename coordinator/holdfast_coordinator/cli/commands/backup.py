@@ -110,9 +110,12 @@ def create(
 
     The backup includes every change acknowledged before it started. Nothing is written before it is verified. FILE
     contains keys and session IDs, so only its owner can read it. A node whose backup is damaged is named and skipped.
+    An existing FILE is renamed to FILE.~1~, unless it is an earlier backup of the same cluster. A backup that goes through a
+    pipe needs room in $TMPDIR.
 
     If the cluster has lost its quorum for good, stop a surviving node and pass --data-dir. The directory is only read.
     The backup then holds every log entry that this node has received, committed or not, and lacks those that it missed.
+    The command needs space beside FILE for two copies of the node's record store.
 
     \b
     Exit codes:

@@ -87,7 +87,11 @@ def restore(
     If only the history is damaged, its readable events are restored, and a warning names the gap.
 
     The restored cluster is a new incarnation: its tokens exceed all that could have been granted since the backup, and
-    nodes of the old cluster cannot join it. It may have a different number of nodes.
+    nodes of the old cluster cannot join it. It may have a different number of nodes, and takes its limits, quotas and
+    `history` settings from cluster.yml.
+
+    The history and each key's result, checkpoint, block and unclean end come back. Normal releases are forgotten, so such a
+    key's next grant has no `previous`. Watches restart, and the age of a doubt that --holds drop leaves counts from the restore.
 
     Records from after the backup are lost, so a verification period of 30 days begins. Until `holdfast verification end`,
     handlers without a lookup are refused every key that has no record.
@@ -95,7 +99,9 @@ def restore(
     Stop every node first. Run this command on every machine with the same FILE, cluster.yml and --holds, then start all
     nodes. They serve once all are connected; nodes restored from different files reject each other.
     See docs/operations/backup-and-restore.md for how --holds affects running clients. On a machine with a bundle of
-    `holdfast init`, run `install.sh --restore FILE` instead.
+    `holdfast init`, run `install.sh --restore FILE` instead. With only the systemd unit, run this command as root, with
+    `--config /etc/holdfast/cluster.yml` and HOLDFAST_SECRET_FILE=/etc/holdfast/cluster.secret. If the machine crashes
+    meanwhile, empty the data directory and restore again.
 
     \b
     Exit codes:
