@@ -21,8 +21,7 @@ NPM_SETTINGS = {
     "npm_config_fund": "false",
 }
 PAGES = {
-    "guide/typescript.md": ("payments.ts", "worker.ts", "locks.ts", "shared.ts"),
-    "reference/typescript.md": ("once.ts",),
+    "guide/typescript.md": ("locks.ts", "payments.ts", "worker.ts", "once.ts"),
 }
 """The file under which each example of a page is saved."""
 TSC_OPTIONS = ("--strict", "--module", "nodenext", "--target", "es2025", "--skipLibCheck")

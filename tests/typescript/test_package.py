@@ -87,9 +87,7 @@ def test_bundle_takes_a_lock_and_has_one_set_of_classes(
 
 def test_guide_and_readme_lock_examples_run_and_exit(project, run_program, endpoint):
     output = run_program(project, "node", "locks.js", HOLDFAST_ENDPOINTS=endpoint)
-    assert re.fullmatch(r"report with fence \d+\nwrite with fence \d+\n", output)
-    output = run_program(project, "node", "shared.js", HOLDFAST_ENDPOINTS=endpoint)
-    assert re.fullmatch(r"read with fence \d+\n(export \d\n){5}", output)
+    assert re.fullmatch(r"report with fence \d+\nread with fence \d+\nexport\n", output)
     (example,) = re.findall(r"```js\n(.*?)```", (SOURCE / "README.md").read_text(), re.DOTALL)
     example = re.sub(r'"http://.*?"', f'"{endpoint}"', example)
     output = run_program(project, "node", "--input-type=module", "-e", example)
@@ -106,15 +104,7 @@ def test_first_program_of_the_guide_runs_beside_holdfast_up(project, run_program
     assert re.fullmatch(r"I hold the lock, with fence \d+\n", output)
 
 
-def test_fleet_example_of_the_reference_connects(project, run_program, endpoint):
-    page = (SOURCE.parents[1] / "docs" / "reference" / "typescript.md").read_text()
-    (example,) = re.findall(r"```js\n(.*?)```", page, re.DOTALL)
-    program = f"{example}console.log(await hf.withLock('fleet', () => 'held'));"
-    command = ("node", "--input-type=module", "-e", program)
-    assert run_program(project, *command, HOLDFAST_ENDPOINTS=endpoint) == "held\n"
-
-
-def test_once_example_of_the_reference_marks_its_key_as_done(project, run_program, endpoint):
+def test_once_example_of_the_guide_marks_its_key_as_done(project, run_program, endpoint):
     run_program(project, "node", "once.js", HOLDFAST_ENDPOINTS=endpoint)
     with holdfast.connect_sync(endpoint) as hf:
         assert hf.read_lock("mails/1234/receipt").closed.by == "done"
