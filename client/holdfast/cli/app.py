@@ -57,6 +57,8 @@ Exit codes:
 HOLDFAST_ENDPOINTS sets the default for --endpoints, and HOLDFAST_CONFIG the default for --config.
 For TLS and authentication, use --ca, --cert, --key and --bearer-file, or their environment variables.
 
+Text files are UTF-8, with or without a byte-order mark. The path `-` means standard input or output.
+
 \b
 Shell completion (use zsh_source or fish_source for those shells):
   eval "$(_HOLDFAST_COMPLETE=bash_source holdfast)"

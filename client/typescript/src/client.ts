@@ -81,7 +81,12 @@ export interface ClientOptions {
 export interface LockOptions {
   /** How long to wait in the queue. The default is 0, and `Infinity` is allowed. */
   waitMs?: number;
-  /** Ends the wait. It has no effect once the lock is held. */
+  /**
+   * Ends the wait. It has no effect once the lock is held.
+   *
+   * The withdrawal is retried for a few seconds. If none arrives, the cluster may still grant the key, which then stays held
+   * until the lease ends. For `once` and `payment`, that can leave a doubt if the key was free, or below format level 13.
+   */
   signal?: AbortSignal;
 }
 
@@ -90,12 +95,24 @@ export interface LockOptions {
  *
  * The default is from `HOLDFAST_ENDPOINTS`. Name all nodes, so that the client can fail over. It begins at the first URL,
  * so give the clients of a large fleet the URLs in different orders.
+ *
+ * All URLs must lead to one cluster. A request without a response also goes to the next node, usually after a second. A busy
+ * client opens a WebSocket, and moves to the leader if that has one of these URLs.
  */
 export function connect(endpoints?: string | readonly string[], options?: ClientOptions): Client {
   return new Client(endpoints, options);
 }
 
-/** A client of one cluster. Share it within a process. */
+/**
+ * A client of one cluster. Share it within a process.
+ *
+ * `Promise.all` over any number of calls needs no semaphore: 128 requests run at a time, and the others queue. Starting calls
+ * blocks the event loop, so start hundreds of thousands in several steps, each shorter than half of `ttlMs`.
+ *
+ * An idle client never keeps a process alive. Warnings have the type `HoldfastWarning`, and go to `process.on("warning")`.
+ * Renewals, background retries and the `abort` listeners of a lost session run in the `AsyncLocalStorage` context in which the
+ * package was loaded. So import it at startup, and wrap a listener that needs a request's context in `AsyncResource.bind`.
+ */
 export class Client {
   readonly #transport: Transport;
   readonly #acquirer: Acquirer;
@@ -144,7 +161,7 @@ export class Client {
    * Run `work` under the lock of one or several keys, which are granted together, and return its result.
    *
    * @throws NotAcquired The lock was not free within `waitMs`.
-   * @throws LockLost The lock may have been lost before `work` ended.
+   * @throws LockLost The lock may have been lost before `work` ended. The refusal of the release can be the first sign of that.
    * @throws TypeError `work` has returned a generator, whose body would run without the lock.
    */
   withLock<T>(
@@ -175,7 +192,7 @@ export class Client {
    * Run `work` as a reader of one or several keys, and return its result. Readers exclude only the exclusive locks of a key.
    *
    * A reader queues behind a waiting writer, unless its caller already reads the keys. While `work` runs, an exclusive lock
-   * that it starts for one of the keys is refused. The errors are those of `withLock`.
+   * that it starts for one of the keys is refused, even if `work` does not await it. The errors are those of `withLock`.
    *
    * @throws Deadlock The caller reads some of the keys, a writer waits for those, and this call cannot enter the caller's lock.
    */
@@ -196,6 +213,10 @@ export class Client {
    * Return a reader's lock of one or several keys, or null if a writer holds or awaits one of them for all of `waitMs`.
    *
    * Write `await using lock = await hf.tryShared(key)`, or call `lock.release()` in a `finally`.
+   *
+   * The code that continues from this call's `await` is the reader's caller, as `work` is for `withShared`. Without `await
+   * using`, other code may release the lock, so the caller's own writers wait as usual if their `waitMs` is finite. Following
+   * callers slows the process's promises a little, so prefer `withShared`.
    */
   tryShared<Keys extends string | readonly string[]>(
     keys: Keys,
@@ -244,7 +265,9 @@ export class Client {
   /**
    * Acquire a lock and return true, or return false if it is not free. It is renewed until `releaseLock`. Prefer `tryLock`.
    *
-   * Until `releaseLock`, no further `acquireLock` of this client gets the key, even if the lock is lost.
+   * Until `releaseLock`, no further `acquireLock` of this client gets the key, even if the lock is lost. Such refusals warn with
+   * the code `HOLDFAST_KEY_BLOCKED`. Beyond 10,000 unreleased lost locks, the client forgets the oldest, whose late release can
+   * then free a later lock.
    *
    * False does not mean that the work is done: the holder may have another message, so deliver this one again.
    */
@@ -266,6 +289,9 @@ export class Client {
 
   /**
    * Release a lock of `acquireLock`. Call this once for each acquire that returned true, in a `finally`, even after a loss.
+   *
+   * Code that continues from the `await` of a refused or released `acquireLock` frees nobody's lock. That guard does not cover a
+   * timer, code whose `async` helper has acquired, or a lock that the same function has acquired since.
    *
    * @returns False if the caller does not hold the lock, which also warns, if the lock was lost, or if the release is
    *   still being retried in the background.
@@ -290,6 +316,11 @@ export class Client {
    *
    * Without a lookup (`recover` with `verify: true`), that means once within `retainMs`.
    *
+   * If the result exceeds 4,096 bytes or is not plain data, the key is done without it: the caller gets the value, and duplicates
+   * throw `ResultNotReadable`. Duplicates read `undefined` as null, and a small `bigint` as a number. A timeout or an abort
+   * error, also as a `cause`, leaves the key in doubt. So does a result that is or contains unfinished work, such as a generator
+   * or an array of promises.
+   *
    * @param key A template such as `mails/{order}/receipt`, which names properties of the arguments.
    */
   once<
@@ -313,6 +344,9 @@ export class Client {
    *
    * If that function throws, the outcome is unknown or not yet booked: repeat the call, from your queue or from a sweep of your
    * pending rows. `reconcile` does not replace that, because a call that fails before its request leaves no record.
+   *
+   * The error of such a call says so in its property `holdfastNote`. `send`, `find` and `book` each get their own deep copy of
+   * the arguments.
    *
    * @param key A template such as `payments/{payment}/collect`, which names properties of the arguments.
    * @param send Sends the request, with the attempt's `idempotencyKey`. It runs only after `find` has returned null or,
@@ -360,6 +394,9 @@ export class Client {
    * Look up the keys of `once` handlers and payments as they fall due, until `signal` aborts or the client is closed.
    *
    * An error of the cluster gives a warning and a pause. Any number of reconcilers may run at once.
+   *
+   * When it stops, it waits for its running lookups. JavaScript cannot cancel a `find` or `recover`, so the attempt's `signal`
+   * aborts and the result is ignored after five minutes, or once the lookup hangs and the reconciler is stopping.
    */
   keepReconciling(
     functions: OnceFunction<never, unknown> | readonly OnceFunction<never, unknown>[],

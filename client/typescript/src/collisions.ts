@@ -25,6 +25,7 @@ export class TemplateOwners {
    * Give `template` to `handler`, or throw if another function has a template that gives the same keys.
    *
    * All functions that one wrapper returns look alike, so `helpers`, which are `find` and `book` or `recover`, count too.
+   * An edited handler is another function, so a development server that reloads one must create the client again too.
    */
   claim(template: Template, handler: AnyFunction, helpers: readonly unknown[]): void {
     const texts = [handler, ...helpers]

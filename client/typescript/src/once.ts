@@ -86,14 +86,23 @@ export interface KeyOptions<Args, Lock extends string, Path extends string> {
   payload?: readonly PathOf<Args, Path>[];
   /** The values of absent arguments. As in Python, an argument that equals its default does not count in the digest. */
   defaults?: Partial<NoInfer<Args>>;
-  /** Converts kept arguments to their types, such as a Python worker's "19.99" to a `Decimal`. */
+  /**
+   * Converts kept arguments to their types, such as a Python worker's "19.99" to a `Decimal`.
+   *
+   * Without it, `reconcile` reports `no_arguments` for a key whose duplicates are compared by such an argument.
+   */
   revive?: (kept: Record<string, unknown>) => NoInfer<Args>;
 }
 
 type Finding<Result> = Result | Done<Result> | typeof NOT_DONE;
 
 interface WithRecover<Args, Result> {
-  /** Looks up whether the work has happened, and returns its result, `done()` or `NOT_DONE`. */
+  /**
+   * Looks up whether the work has happened, and returns its result, `done()` or `NOT_DONE`.
+   *
+   * An empty value, such as null, 0 or `{ data: [] }`, throws `TypeError` unless it is wrapped in `done`. An object that is not
+   * plain data throws `ResultNotStorable`, because it may be a 404 response. Both leave the key as it was.
+   */
   recover: (
     args: Args,
     attempt: Attempt,
@@ -126,12 +135,13 @@ interface FurtherOnceOptions<Args, Lock extends string, Path extends string> ext
 > {
   /**
    * The errors that are the provider's answer, under the names by which they are stored, as in `{ CardDeclined }`.
-   * Duplicates throw them too, with their plain fields. An array uses the names of the classes.
+   * Duplicates throw them too, with their plain fields. An array uses the names of the classes, which a minifier changes.
+   * Stored texts are cut to 300 characters, and recognized secrets are removed.
    */
   final?: Readonly<Record<string, ErrorClass>> | readonly ErrorClass[];
   /** The errors that prove that the attempt had no effect, such as a rate limit. */
   noEffect?: readonly ErrorClass[];
-  /** Stores all or some arguments with the attempt, for `reconcile`. */
+  /** Stores all or some arguments with the attempt, for `reconcile`, which reports `no_arguments` if it lacks one. */
   keep?: boolean | readonly (keyof Args & string)[];
   /** How long the result is stored. The default is the maximum of 30 days. */
   retainMs?: number;

@@ -13,7 +13,8 @@ info:
 
     **The leader.** A follower forwards writes to the leader, and names the leader's URL in the header `Holdfast-Leader` of its responses to
     authenticated calls. A client may go there to save that hop, but only if the URL is one of its own endpoints, and never from HTTPS to HTTP.
-    The hint may be out of date. The leader and a node that knows none send no such header.
+    The hint may be out of date. The leader and a node that knows none send no such header. Follow it only if you make many calls, and only
+    once that node's `GET /v1/cluster` names it as the leader. After a failure of that node, ignore hints to it for ten seconds.
 
     **A full node.** At its connection limit, a node answers only probes, metrics and the reads of `holdfast doctor`, and adds the header
     `Holdfast-Full`, which names the limit. Prefer another node.
@@ -166,11 +167,19 @@ paths:
         `wait_ms` 0 returns `held` at once if a key is held or waited for. Otherwise the request stands in the queue of each of its
         keys. To wait again after `wait_timeout`, use a new `request_id`. To keep the place in the queue, repeat the request
         with the same one before the wait has ended. A caller that disconnects while it waits is removed from the queue.
+        If a node without a leader ends the wait with 504, the place is kept for 3 s, not counting time without a leader.
+
+        A retry may change only `wait_ms`, `settled` and an attempt's `arguments`; any other change is a `conflict`. If the hold has
+        ended meanwhile, the retry gets `not_held`, or 410 with `ttl_ms`. A retry after `already_done` or `declined` has the key's
+        present result, and no `closed` if that is gone. With `ttl_ms`, the cluster remembers the last 100,000 refused or cancelled
+        acquires, or 32 MiB of them.
 
         With `attempt`, the hold is an attempt at work that must happen once. The first key names the work; further keys are only locked.
         The grant reserves room for the result, or is refused with `limit_reached`. Every end of the hold leaves the first key in doubt,
         except `complete`, `cancel`, a release as `no_effect` or `unused`, and the end of a lookup. An inherited doubt ends only with
         `complete` or the mark `not_done`. If that key is held, in doubt or done under another digest, the response is `payload_mismatch`.
+
+        A sealed cluster refuses every acquire, even a duplicate of finished work, with `cluster_replaced` and the `field` `seal`.
       requestBody: {$ref: "#/components/requestBodies/Acquire"}
       responses:
         "200":
@@ -195,7 +204,9 @@ paths:
       tags: [locks]
       operationId: release
       summary: End a hold.
-      description: A repeat gets the same response. With `not_held`, `ended` says how the hold ended, if that is still stored.
+      description: |
+        A repeat gets the same response. With `not_held`, `ended` says how the hold ended, if that is still stored. That refusal means that
+        the lock was lost, unless `ended` is `completed`, or the cluster has forgotten an earlier release (`endings_max`).
       requestBody: {$ref: "#/components/requestBodies/Release"}
       responses:
         "200":
@@ -345,6 +356,9 @@ paths:
         with the same result changes nothing, and `resolved` is true again. The done record gets a new token, so that an outdated request
         cannot reopen it; use that token to correct or reopen it.
 
+        For an unfinished payment, the first `result` only replaces the note, so that the handler books it, and a second one closes the key.
+        Below format level 13, a key whose note is not empty is closed at once. From that level on, a result too long for a note is refused.
+
         A lookup can record a payment's outcome, or make a key pending, without changing the token. So send `recorded` and `pending`:
         `resolved` is false if the key differs from them. With `recorded`, a repeated reopening is true again until the key is acquired.
       requestBody: {$ref: "#/components/requestBodies/Resolve"}
@@ -371,7 +385,7 @@ paths:
       summary: Withdraw an acquire by its request id.
       description: |
         Removes the request from the queue. If it was already granted, releases the hold as `unused`. If it has not arrived yet, it will be
-        refused.
+        refused. For an acquire with `ttl_ms`, a 404 or 410 also means that it is cancelled.
       requestBody: {$ref: "#/components/requestBodies/Cancel"}
       responses:
         "200":
@@ -837,7 +851,8 @@ paths:
 
         If the node ends the stream, its last event is `gone` (`EventGone`) with the reason: `no_longer_kept` (the next records
         were dropped: read the locks again, and watch from now on), `slow_reader` (it read nothing for 10 s),
-        `stopping` or `no_leader` (use another node). A comment line comes after `heartbeat_ms` without an event.
+        `stopping` or `no_leader` (use another node). A comment line comes after `heartbeat_ms` without an event;
+        after several such times in silence, reconnect to any node with `Last-Event-ID`.
       parameters:
         - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
         - {name: after, in: query, required: false, description: Only events after this revision., schema: {$ref: "#/components/schemas/Count"}}

@@ -1,7 +1,8 @@
 """The database mode of the Redis port: applying `redis_databases` to the cluster, and noticing shared databases in use.
 
 The mode is replicated state, so all nodes agree on it whatever their files say. A node whose file names a mode proposes it once
-after each start.
+after each start. The switch to separate databases waits while any key with a database's prefix, such as `redis-db/2/`, is locked.
+A lock that is held during the switch stays visible in all databases until it ends.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@
     redisson_lock_token:{NAME}             the counter of an `RFencedLock`
 
 Redisson adds the braces only if the name contains no `{`. The locks `k` and `{k}` therefore have the same derived names.
+The two helper keys need only the right for their lock, and count towards the limit of keys.
 """
 
 from __future__ import annotations

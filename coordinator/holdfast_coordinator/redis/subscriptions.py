@@ -1,7 +1,7 @@
 """SUBSCRIBE support for Redisson's lock channels: a subscriber gets a message when the lock is free.
 
 Messages come from the `ReleaseNotifier`, which wakes one client at a time, and never from PUBLISH. Other channels are
-rejected.
+rejected. Unlike in Redis, a subscribed connection may send any command.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""MULTI, EXEC, DISCARD and WATCH for one Redis connection."""
+"""MULTI, EXEC, DISCARD and WATCH for one Redis connection.
+
+Unlike in Redis, the WATCH of a free key also aborts EXEC after more than `previous_max` other locks have come and gone.
+"""
 
 from __future__ import annotations
 

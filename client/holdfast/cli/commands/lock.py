@@ -88,7 +88,7 @@ def lock(
     descendant has ended, other than a daemon (outside Linux: the last process of that group). A signal that arrives before
     the lock is acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been
     interrupted (Ctrl-C, SIGQUIT, SIGHUP or SIGTERM). COMMAND gets the terminal when it needs it, and Ctrl-C also stops a
-    calling script.
+    calling script once COMMAND has ended. If a pipeline competes for the terminal, put all of it under the lock with `sh -c`.
 
     COMMAND is killed before its lease can end. If renewals fail, its processes get SIGTERM when the smaller of --grace and a third
     of --ttl is left, and SIGKILL at the lease's end. The lock then counts as lost, however COMMAND exits. If this process

@@ -23,6 +23,8 @@ def step_down(endpoints: str, as_json: bool) -> None:
 
     Requests are delayed by a few milliseconds, and none is rejected. A leader also does this when it receives SIGTERM.
 
+    If the outcome is unknown, check `holdfast status` before you repeat the command.
+
     \b
     Exit codes:
       0   another node is the leader

@@ -4,6 +4,11 @@
 or killed, or its lease is about to end, the descendants are stopped. A process that starts a session, as a daemon does, is
 neither awaited nor stopped (`descendants.py`). One that this process may not signal is awaited while the lock lasts, and named in
 a warning.
+
+The child starts as under `flock`: it has the caller's working directory, umask, limits, file descriptors, and blocked and ignored
+signals, so `nohup` works. The exceptions are the forwarded SIGINT, SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2, and SIGPIPE and SIGXFSZ,
+which start with their default actions. To ignore one, run `sh -c 'trap "" PIPE; exec PROGRAM'`. SIGUSR1 and SIGUSR2 go only to the
+child's own group.
 """
 
 from __future__ import annotations

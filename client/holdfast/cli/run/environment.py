@@ -5,6 +5,8 @@ Python changes one variable before any of our code runs (PEP 538):
     time 0  cron starts `holdfast` without LANG, so the locale is C
     time 1  Python sets LC_CTYPE=C.UTF-8 in its own environment
     time 2  with that variable, the user's `grep` would take a Latin-1 file for binary, and drop its lines
+
+Without /proc, the program may still get that variable. `PYTHONCOERCECLOCALE=0` prevents that.
 """
 
 from __future__ import annotations

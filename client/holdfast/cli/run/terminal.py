@@ -16,6 +16,11 @@ For `holdfast lock K -- pg_dump | less`:
 * Only a job that has the terminal lends it. Any other job asks in turn, and waits for `fg` or for an outer `holdfast`.
 * Some programs cannot ask: they ignore the two signals, fail after handling one, or only compare `tcgetpgrp` with their group.
   So a job that has no neighbour lends the terminal at once, which takes it from nobody. A filter such as `tee` is no neighbour.
+  With a neighbour, such a program, as `top` is, may not get the terminal.
+* A neighbour that uses the terminal while the child has it is stopped for a moment, and may need `fg`. Without an interactive
+  shell, as under `ssh -t`, its read fails.
+* Outside Linux, any redirection of standard input or output counts as a neighbour, and a background process cannot prompt after
+  the child has exited.
 * Ctrl-Z does not suspend the child, which would block every waiter while its lease is renewed.
 """
 

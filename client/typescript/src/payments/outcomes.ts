@@ -12,7 +12,8 @@ export interface Processing {
   checkAfterMs?: number;
   /**
    * What the caller needs to continue the payment, such as a checkout URL or a client secret. In the outcome that a call
-   * returns, the property is not enumerable, so it is never stored, printed or compared.
+   * returns, the property is not enumerable, so it is never stored, printed or compared. A spread and `JSON.stringify`
+   * leave it out too, so read `outcome.action` to pass it on.
    */
   action?: unknown;
 }

@@ -49,7 +49,7 @@ def unknown_command_error(name: bytes) -> Exception:
         )
     detail = (
         f"unknown command '{quote_argument(name)}': this port serves locks (SET NX PX, GET, PEXPIRE, DEL, scripts over "
-        "them), not other data; docs/reference/redis-port.md lists the supported commands"
+        "them), not other data; docs/guide/redis-port.md lists the supported commands"
     )
     if name in REDIS_COMMANDS:
         return RequestRefused(f"REFUSED {detail}")

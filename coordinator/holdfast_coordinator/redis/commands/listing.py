@@ -2,6 +2,9 @@
 
 A SCAN cursor is the number of a hash bucket. A key never changes its bucket, so a cursor is valid on every node, and a full
 iteration returns each key that existed throughout.
+
+KEYS examines about 100,000 keys, or 10,000 with the pattern's prefix. The first limit counts expired keys that are not yet removed.
+While there are any, a script or transaction that lists keys and writes gets `TRYAGAIN`.
 """
 
 from __future__ import annotations
