@@ -34,7 +34,7 @@ data_dir: ./data
 #   certificate: tls/{node}-http.pem
 #   key: tls/{node}-http.key
 #   ca: tls/callers-ca.pem
-#   require_client_certificate: false   # true: refuse connections without a client certificate
+#   require_client_certificate: false   # true: refuse connections without a client certificate, also for /healthz
 
 # Instead of http_tls, if a `proxy` or the `network` encrypts the callers' tokens (docs/operations/security.md).
 # encrypted_by: network

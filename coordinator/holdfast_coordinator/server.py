@@ -224,6 +224,7 @@ async def _serve(
     if not engine.failed.done():
         # This node keeps serving clients as a follower until its listeners close.
         handed_over = await engine.admin.hand_over_leadership(LEADERSHIP_TRANSFER_SECONDS)
+        # `leads_no_more` says that the node has transferred the leadership.
         log.info("stopping", node=name, reason=stop.result(), leads_no_more=handed_over)
         # Without TLS a reconnect is cheap, and a node that still leads has no other node to take its clients.
         if handed_over and config.http_tls is not None:

@@ -86,7 +86,7 @@ def assemble(folder: Path) -> None:
         add_file(page, folder)
     for name in ("site.css", "site.js"):
         shutil.copy(Path(__file__).with_name(name), folder)
-    with (folder / "reference" / "command.md").open("a", encoding="utf-8") as file:
+    with (folder / "guide" / "command.md").open("a", encoding="utf-8") as file:
         file.writelines(f"\n{block}\n" for block in command_reference(command, "holdfast"))
     write_http_reference(yaml.load(OPENAPI.read_bytes(), yaml.CSafeLoader), folder / "reference")
 

@@ -1,7 +1,8 @@
 """Priorities for lines that go to systemd's journal.
 
 The journal takes a line's priority from a prefix such as `<3>`, which it removes (sd-daemon(3)). Every line is an entry of its own,
-so each line of a traceback needs the prefix.
+so each line of a traceback needs the prefix. Tracebacks get a priority, and so do the errors and warnings of every command and of
+its libraries. Standard output, a user's own programs and handlers, and lines that go to a file, pipe or terminal get none.
 """
 
 from __future__ import annotations

@@ -212,7 +212,7 @@ async def test_no_page_of_the_http_reference_is_huge(site: Path, page: Page) -> 
         ("select_for_update", "guide/django.html#.*select_for_update.*"),
         ("who holds", "operations/operators.html#who-holds-the-lock"),
         ("who has the lock", "operations/operators.html#who-holds-the-lock"),
-        ("stuck lock", "operations/console.html#a-lock-is-stuck"),
+        ("stuck lock", "operations/operators.html#a-lock-is-stuck"),
         ("Idempotency-Key", "guide/.*#.*idempotency-key-header"),
         ("redlock", "guide/coming-from.html#.*redlock.*"),
         ("typescript", "(guide|reference)/typescript.html#"),

@@ -29,6 +29,7 @@ def new(as_json: bool) -> None:
     """Print a new 256-bit random bearer token and its digest.
 
     Give the token to the client (HOLDFAST_BEARER_FILE). Add the digest to the identity's `bearer_sha256` on every node.
+    A token from elsewhere must be random, and at most 512 bytes long.
     """
     token = BEARER_PREFIX + secrets.token_urlsafe(RANDOM_BYTES)
     if as_json:

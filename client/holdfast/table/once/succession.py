@@ -13,6 +13,7 @@ Invariants:
 * The session and the period begin in one operation, so the worker's first acquire already meets the period.
 * A client affects only keys that it may acquire, and could therefore block anyway, unless the periods exceed their limit.
 * Each predecessor counts once, so a late worker does not undo an operator's decision. A stray's report does not count.
+* Keys that are already in a verification period stay in that period, unless `holdfast found` started it.
 * A restore is deliberate, so a restored cluster starts an ordinary verification period, in which lookups go on.
 """
 

@@ -100,6 +100,7 @@ def set_limits(
     """Show how the given values differ from the cluster's, ask for confirmation, and change them.
 
     NAME is a name that `holdfast limits` lists. Lowering a limit below its usage drops no lock or record.
+    With --json, `outcome` is changed, unchanged, dry_run, not_confirmed, refused or unknown.
 
     \b
       holdfast limits set done_max=100000000 sessions_max=400000
@@ -136,7 +137,7 @@ def apply(
     """Show how the file's limits and quotas differ from the cluster's, ask for confirmation, and change them.
 
     A limit that the file omits returns to its default, and a quota that it omits is removed. Without --endpoints, the
-    command contacts the nodes listed in the file.
+    command contacts the nodes listed in the file. The output of --json is that of `holdfast limits set`.
 
     \b
     Exit codes:

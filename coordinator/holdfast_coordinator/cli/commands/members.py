@@ -134,6 +134,7 @@ def remove(node: str, endpoints: str, as_json: bool) -> None:
     Stop NODE afterwards. The request is rejected if the remaining nodes would have no quorum. If NODE is the leader,
     leadership is transferred first.
     A removed node sends its callers to the others. It can be added again, with its old data directory or an empty one.
+    If the outcome is unknown, check `holdfast status` before you repeat the command.
 
     \b
     Exit codes:

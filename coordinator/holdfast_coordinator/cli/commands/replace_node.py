@@ -60,7 +60,7 @@ def replace_node(
     With --config, NODE can move to a new address. First give every machine a cluster.yml with the new address and the
     next `epoch`. The command makes the other nodes reload it one at a time, waits for NODE and admits it. It stops if a
     step is unsafe (another node is down, there is no quorum, the old machine still responds, or the files differ), and
-    resumes when you run it again.
+    resumes when you run it again. If the outcome is unknown, check `holdfast status` first.
 
     \b
     Exit codes:

@@ -395,7 +395,7 @@ class _NodeMetricsCollector(Collector):
             ("loop_stalls", "Event loop stalls of half an election timeout.", report.vitals.stalls),
             ("snapshots_sent", "Snapshots that brought a peer up to date.", storage.snapshots_sent),
             ("snapshots_installed", "Leader snapshots installed.", storage.snapshots_installed),
-            ("store_repairs", "Repairs from a peer's snapshot.", storage.repairs),
+            ("store_repairs", "Repairs from a peer or the node's files.", storage.repairs),
             ("scrub_passes", "Complete verifications of the store.", storage.scrub_passes),
             (
                 "scrub_damaged_files",
