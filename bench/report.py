@@ -1,9 +1,9 @@
-"""Render benchmark results as Markdown tables, for the terminal, the performance page and the README.
+"""Render benchmark results as Markdown tables, for the terminal, the performance page, RESULTS.md and the README.
 
-    python bench/report.py     rewrite the figures of both pages from bench/results/published.json
+    python bench/report.py     rewrite the figures of these files from bench/results/published.json
 
-A result maps the name of each part to its measurements. The page has one pair of markers for each part. CPU times
-appear only in the terminal.
+A result maps the name of each part to its measurements. Each part has one pair of markers, on the page or in RESULTS.md.
+CPU times appear only in the terminal.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from published import Part, Runs
 from rounds import STOLEN_CORES_MAX, compute_ratio
 
 PAGE = FOLDER.parent / "docs" / "internals" / "performance.md"
+RESULTS = FOLDER / "RESULTS.md"
 README = FOLDER.parent / "README.md"
 BEGIN, END = "<!-- {}: written by bench/report.py -->", "<!-- end of {} -->"
 PAGE_COLUMNS: Final = 140
@@ -94,6 +95,17 @@ DATACENTER_LOADS: Final = {
     "lock cycles a second, 4 processes": DatacenterLoad(4, None),
     "lock cycles a second, 32 processes": DatacenterLoad(32, None),
 }
+SECONDARY_PARTS: Final = (
+    "payments",
+    "duplicates",
+    "production",
+    "once",
+    "latency",
+    "reconnect",
+    "semaphores",
+    "fast-paths",
+)
+"""The parts whose tables are in RESULTS.md. All others are on the performance page, whichever system wins them."""
 README_PARTS: Final = ("datacenter", "shapes", "sustained", "hand-over", "failover")
 """The parts whose figures share the table of the README. They are published only together, so that they come from the same runs."""
 README_LATENCY: Final = "acquire, p50, at 200 a second"
@@ -480,7 +492,7 @@ def describe_run(runs: Runs, is_complete: bool) -> str:
 
 
 def render_runs(runs: Runs) -> str:
-    """List every run that contributes to the page, because the machine's speed differs between them."""
+    """List every run that contributes to a table, because the machine's speed differs between them."""
     runs_by_start: dict[str, Runs] = {}
     for name, parts in runs.items():
         for part in parts:
@@ -545,11 +557,12 @@ def wrap(text: str, indent: str = "") -> str:
 
 
 def publish(runs: Runs) -> None:
-    """Write each part between its markers in the performance page, and the headline into the README."""
+    """Write each part between its markers in the performance page or RESULTS.md, and the headline into the README."""
     results = published.combine_runs(runs)
     for name, part in results.items():
-        replace_block(PAGE, name, CPU_TIMES.sub("", RENDERERS[name](part)))
-    replace_block(PAGE, "runs", render_runs(runs))
+        page = RESULTS if name in SECONDARY_PARTS else PAGE
+        replace_block(page, name, CPU_TIMES.sub("", RENDERERS[name](part)))
+    replace_block(RESULTS, "runs", render_runs(runs))
     if results.keys() >= {*README_PARTS, "stores"}:
         replace_block(README, "figures", render_readme(results))
 

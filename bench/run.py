@@ -9,6 +9,10 @@
 Each part is a program of its own. If one fails, the others still run, and this program exits with 1.
 The parts in the README's table are published only together, so naming one of them measures them all.
 The latency parts are published as the median of three runs.
+
+Use an idle machine with `wrk`, `strace` and `npm`, and Debian's `golang-go` and `golang-etcd-server-dev` for etcd's fleet.
+Publishing all parts takes about 90 minutes, on `python3.14` or the interpreter that `OPTIMIZED=` names. PostgreSQL, MySQL and
+MariaDB write below `$TMPDIR`, the others below `--directory`. The docstring of each program has its options, such as `--baseline`.
 """
 
 from __future__ import annotations

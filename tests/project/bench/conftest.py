@@ -16,7 +16,7 @@ def report(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     monkeypatch.syspath_prepend(str(BENCH))
     import report
 
-    for name in ("PAGE", "README"):
+    for name in ("PAGE", "RESULTS", "README"):
         (tmp_path / name).write_text(getattr(report, name).read_text())
         monkeypatch.setattr(report, name, tmp_path / name)
     (tmp_path / "results").write_text(report.published.PATH.read_text())

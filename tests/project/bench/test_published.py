@@ -62,7 +62,7 @@ def test_published_latency_is_the_median_of_at_least_three_runs(report, name):
 def test_publishing_without_names_measures_every_part(report, parts, publish):
     assert publish() == 0
     assert list_new_parts(report) == set(parts)
-    assert report.PAGE.read_text().count(", all parts: ") == 1
+    assert report.RESULTS.read_text().count(", all parts: ") == 1
 
 
 def test_publishing_one_part_of_the_readme_measures_its_other_parts_too(report, publish):
@@ -83,7 +83,7 @@ def test_partial_run_replaces_its_own_rows_and_keeps_the_others(report, parts, p
     assert publish("fast-paths") == 0
     after = report.published.combine_runs(report.published.read())["fast-paths"]["comparisons"]
     assert after == before | {"http": before["client"]}
-    assert "`fast-paths` (only http)" in " ".join(report.PAGE.read_text().split())
+    assert "`fast-paths` (only http)" in " ".join(report.RESULTS.read_text().split())
 
 
 @pytest.mark.parametrize("failing", ["payments", "shapes"])
@@ -97,7 +97,7 @@ def test_failed_part_keeps_its_old_figures_and_those_that_stand_beside_them(
 
 def test_part_of_another_run_is_listed_with_the_sync_time_of_that_run(report, publish):
     publish("once", fdatasync_us=7777)
-    page = " ".join(report.PAGE.read_text().split())
+    page = " ".join(report.RESULTS.read_text().split())
     assert "took 7777 µs" in page.rpartition(", `once`: ")[2]
     assert page.count("took 7777 µs") == 1
 
@@ -109,7 +109,7 @@ def test_repeated_runs_publish_their_median_instead_of_the_last(
     for p99 in p99s:
         set_p99(parts, p99)
         publish("latency")
-    assert f" / {shown}.0 / " in report.PAGE.read_text()
+    assert f" / {shown}.0 / " in report.RESULTS.read_text()
 
 
 @pytest.mark.parametrize("change", [{"code": "newer"}, {"cores": 64}, {"file_system": "tmpfs"}])
@@ -119,7 +119,7 @@ def test_run_of_other_code_or_on_another_machine_replaces_the_earlier_runs(
     publish("latency")
     set_p99(parts, 1640)
     publish("latency", **change)
-    assert " / 1640.0 / " in report.PAGE.read_text()
+    assert " / 1640.0 / " in report.RESULTS.read_text()
 
 
 def test_new_version_of_one_peer_leaves_the_parts_of_the_readme_with_the_same_runs(
@@ -142,7 +142,7 @@ def test_one_disturbed_run_does_not_set_a_published_latency(
         runs.append(copy.deepcopy(parts["latency"]))
     monkeypatch.setattr("run.measure_part", Mock(side_effect=runs))
     assert publish("latency") == 0
-    assert " / 950.0 / " in report.PAGE.read_text()
+    assert " / 950.0 / " in report.RESULTS.read_text()
 
 
 def test_latency_part_with_a_failed_run_is_not_published(report, parts, publish, monkeypatch):

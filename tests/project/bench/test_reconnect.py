@@ -212,7 +212,7 @@ def test_publishing_a_run_twice_adds_it_once_and_keeps_the_other_parts(report) -
     reconnect.publish(part)
     reconnect.publish(part)
     assert report.published.read() == before | {"reconnect": [part]}
-    assert "at least 1,280" in report.PAGE.read_text()
+    assert "at least 1,280" in report.RESULTS.read_text()
     assert report.README.read_text() == readme
 
 
@@ -222,7 +222,7 @@ def test_failure_in_a_repeated_run_is_published(report) -> None:
     reconnect.publish(build_part(trial("this-tree", 8000)))
     worse = trial("this-tree", 4000), trial("this-tree", 5120, LOST)
     reconnect.publish(build_part(*worse, at="2000-01-02T00:00:00+00:00"))
-    assert f"| 5,120: {LOST} | 6,000 |" in report.PAGE.read_text()
+    assert f"| 5,120: {LOST} | 6,000 |" in report.RESULTS.read_text()
 
 
 @pytest.mark.parametrize("change", [{"quick": True}, {"is_complete": False}])

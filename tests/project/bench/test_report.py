@@ -34,10 +34,11 @@ def datacenter(report: Any) -> dict[str, Any]:
     return {"versions": {}, "comparisons": dict.fromkeys(report.DATACENTER_LOADS, row)}
 
 
-def test_performance_page_and_readme_match_published_results(report: Any) -> None:
-    before = report.PAGE.read_text(), report.README.read_text()
+def test_pages_with_figures_match_published_results(report: Any) -> None:
+    pages = report.PAGE, report.RESULTS, report.README
+    before = [page.read_text() for page in pages]
     report.publish(report.published.read())
-    assert (report.PAGE.read_text(), report.README.read_text()) == before
+    assert [page.read_text() for page in pages] == before
 
 
 def test_pages_list_and_measure_every_fast_path_that_the_benchmark_can_switch_off(
@@ -45,7 +46,7 @@ def test_pages_list_and_measure_every_fast_path_that_the_benchmark_can_switch_of
 ) -> None:
     import fleet
 
-    table = (BENCH.parent / "docs/internals/calls.md").read_text().partition("## Fast paths")[2]
+    table = report.PAGE.read_text().partition("## Fast paths")[2]
     first_cells = "".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))
     assert set(re.findall(r"`(.*?)`", first_cells)) == set(fleet.FAST_PATHS)
     measured = report.published.combine(report.published.read()["fast-paths"])["comparisons"]

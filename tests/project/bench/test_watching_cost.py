@@ -1,4 +1,4 @@
-"""Tests that watching transactions stays cheap. `pytest -rP` prints the rows for the table of docs/internals/performance.md."""
+"""Tests that watching transactions stays cheap. `pytest -rP` prints the rows for the table of bench/RESULTS.md."""
 
 from __future__ import annotations
 
