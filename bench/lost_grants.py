@@ -11,6 +11,8 @@ Each trial starts a primary and a replica, on which Holdfast and the store's usu
     time 4  the holders finish, 15 s after the promotion
 
 All leases last 10 s. Each holder checks its lock three times in a lease, and stops as soon as it finds the lock lost.
+The holder of redis-py's `Lock` checks with `reacquire()`, and that of the session-level advisory lock with a query on its
+connection. A trial that ends in an error is reported, and not counted.
 The table of docs/internals/testing.md ("What you use today") is this program's output.
 """
 

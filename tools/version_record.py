@@ -4,6 +4,15 @@
     python tools/version_record.py open VERSION   # raise every copy of the version, and make the released one the previous release
 
 Neither command needs a manual step afterwards, and neither changes a file if it fails.
+
+Both need the packages that `make test` installs.
+
+* `release` removes "(unreleased)" from the changelog, adds the version to the table of releases, and rewrites the record of the
+  interface, unless this tree breaks the present record. Run it again after a late change.
+* `open` belongs on the release's last commit, which it writes into that table. If the current version is unreleased, `open` only
+  renames it. Add any new phrase that contains the version to `COPIES`.
+
+Give every build that other people install its own version, because pip skips a wheel whose version is already installed.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ examples:
   holdfast-jepsen moves postgresql cluster --seeds 5
   holdfast-jepsen scoreboard answers-before-sync votes-forgotten
   holdfast-jepsen stock --seeds 20
-docs/internals/testing.md explains what is checked and every file that is written.
+docs/internals/testing.md explains what is checked, and jepsen_like/README.md how to read a failure.
 """
 
 

@@ -5,7 +5,7 @@
 
 It needs root, Linux 5.14 or later, debootstrap, nft, micromamba, a Debian mirror, conda-forge and a package index.
 It changes no setting of the host, and removes all that it created, except the folder of --base.
-The machines share the host's kernel, and are no security boundary.
+The machines share the host's kernel, and are no security boundary. Their disks skip every sync, so durability is not tested.
 
 The exit code is 0 if every stage passed, 1 if one failed, 2 if the host lacks something, and 130 after an interruption.
 """

@@ -1,4 +1,7 @@
-"""Reads the commands that the scenario runs from the manual's `sh` blocks, so that a wrong manual fails the run."""
+"""Reads the commands that the scenario runs from the manual's `sh` blocks, so that a wrong manual fails the run.
+
+It finds the blocks by their headings, so update this package when you rename a heading or change a block.
+"""
 
 from __future__ import annotations
 

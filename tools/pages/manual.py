@@ -2,6 +2,9 @@
 
 The pages under docs/ are written to be read in the repository. For the site, this program adds the generated command and
 HTTP references to their pages, and adds the repository files that the pages link to.
+
+A new page goes into zensical.toml and docs/index.md, in the same order. A new export or method of the clients goes into the page
+of its task in docs/reference/python. Keep the lines of code blocks within 100 columns.
 """
 
 from __future__ import annotations

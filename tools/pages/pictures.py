@@ -8,6 +8,8 @@ Plots show bench/results/published.json, and need matplotlib; `make bench-publis
 The SVG files are committed, so that neither a repository page nor the site needs a renderer. Each follows the reader's colour
 scheme, and ends with a digest of its source, by which a test notices an outdated picture. After a change of the colours or of
 d2's options here, delete the SVG files to have them drawn again.
+
+A new import layer belongs both in the diagram of the layers and in the contract in pyproject.toml.
 """
 
 from __future__ import annotations

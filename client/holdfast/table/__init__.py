@@ -29,4 +29,8 @@ Mistakes to avoid:
   have different states. A new text needs a new format level. Results are left out of stored refusals (`stored_refusals.py`).
 * Using a plain dict for a large cache. When items keep entering and leaving a dict, Python rebuilds it from time to time, in one
   long pause. All nodes would pause at the same entry. Use `ChainedDict`.
+
+To add an operation, define it in `operations.py`, `outcomes.py` and `FIELD_LEVELS`, and register a function of `rules/` in
+`HANDLERS` (`machine.py`). Then add its call to `protocol/calls.py`, teach it to the harness's reference model, and write a
+transcript in tests/table/transcripts.
 """

@@ -10,6 +10,10 @@ Mistakes to avoid:
 * Enforcing a rule only in a middleware, or through aiohttp's view of a connection. A request on the fast path
   (`server/fast_path.py`) passes no middleware, and aiohttp takes its connection for idle even while it waits for a lock. A rule
   that ends requests in progress, such as a revoked credential, also belongs in `HttpConnection` (`server/connections.py`).
+
+A new call needs its path in `openapi.yaml`, the names of its messages in tools/wire_schemas.yaml, its right in `auth/rights.py`
+(or no node starts), and a row in tests/coordinator/http/auth/test_access.py. Its handler passes the keys to `authorize`, and
+redacts keys with `auth/visibility.py`.
 """
 
 from holdfast.runtime.session_ids import new_session_id

@@ -1,6 +1,6 @@
 """The `holdfast-jepsen live` subcommand: its options, progress output and result files.
 
-A run writes its files to one directory; docs/internals/testing.md describes the main files and the exit codes.
+A run writes its report, `history.jsonl` and `faults.txt` to one directory.
 The subdirectory `cluster` contains:
 
     n1.log, n1.yml, ...   each node's log across restarts, and its configuration

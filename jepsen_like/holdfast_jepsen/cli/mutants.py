@@ -1,6 +1,8 @@
 """The `holdfast-jepsen mutants` subcommand, which mutates the core at random and counts the mutants that tests and seeds kill.
 
 Results are stored in `.mutants/`, so that an interrupted run can resume. Survivors are retried once the source tree has changed.
+
+The score leaves out the mutants of jepsen_like/equivalents.toml. That list is model-labelled, and may excuse too many.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ free one. The clients must still be open, because closing a session would end wh
 
 The check waits out the session of a dead process, and that of a lock with its own `ttl`. Clients of an older release are stopped
 before it, so whatever they have stranded expires with their sessions.
+
+It misses a leftover wait that reaches its own deadline while the check waits.
 """
 
 from __future__ import annotations

@@ -25,7 +25,6 @@ from holdfast_jepsen.doubles.raft_driver import VirtualClock
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "internals" / "engine.md").read_text()
 RAFT = ROOT / "coordinator" / "holdfast_coordinator" / "raft"
-TESTS = sorted(set(re.findall(r"`(tests/[\w/]+\.py(?:::\w+)*)`", PAGE)))
 MODULES = "|".join(sorted(path.stem for path in RAFT.rglob("[a-z]*.py")))
 NAMES = sorted(set(re.findall(rf"`((?:{MODULES})\.(?!py\b)\w+(?:\.\w+)?)`", PAGE)))
 
@@ -64,16 +63,6 @@ def test_each_deviation_has_a_test_of_unpatched_pysyncobj_under_its_number() -> 
     assert set(re.findall(r"^\| D(\d+) \|", PAGE, re.MULTILINE)) - shown == set()
 
 
-@pytest.mark.parametrize("cited", TESTS)
-def test_every_test_cited_in_the_engine_doc_exists(cited: str) -> None:
-    name, *path = cited.split("::")
-    assert (ROOT / name).is_file()
-    if path:
-        assert path[0].lower().startswith("test")
-        assert path[0] in names_in(ROOT / name)
-        assert set(path[1:]) <= names_in(ROOT / name)[path[0]]
-
-
 @pytest.mark.parametrize("cited", NAMES)
 def test_every_function_cited_in_the_engine_doc_exists(cited: str) -> None:
     module, *path = cited.split(".")
@@ -82,11 +71,13 @@ def test_every_function_cited_in_the_engine_doc_exists(cited: str) -> None:
     functools.reduce(getattr, path, found)
 
 
-def test_engine_doc_lists_every_private_pysyncobj_attribute_that_holdfast_uses() -> None:
-    source = (RAFT / "core" / "pysyncobj_adapter.py").read_text() + " ".join(Raft.__slots__)
+def test_adapter_docstring_lists_every_private_pysyncobj_attribute_that_holdfast_uses() -> None:
+    module = (RAFT / "core" / "pysyncobj_adapter.py").read_text()
+    docstring = ast.get_docstring(ast.parse(module))
+    source = module + " ".join(Raft.__slots__)
     used = set(re.findall(r"_SyncObj(__\w\w+)", source))
     assert len(used) > 20
-    assert {name for name in used if f"`{name}`" not in PAGE} == set()
+    assert {name for name in used if f"`{name}`" not in docstring} == set()
 
 
 def test_engine_doc_parser_finds_a_minimum_number_of_code_references() -> None:

@@ -1,19 +1,14 @@
-"""The pages for maintainers name files and tests that exist, and the functions that an acquire calls."""
+"""The pages for maintainers name files and tests that exist."""
 
 from __future__ import annotations
 
 import re
-import sys
-import threading
 from pathlib import Path
 
 import pytest
 
-import holdfast
-
 ROOT = Path(__file__).parents[3]
 TEXT = (ROOT / "ARCHITECTURE.md").read_text()
-CALLS = (ROOT / "docs/internals/calls.md").read_text()
 WHICH_TESTS = (
     (ROOT / "CONTRIBUTING.md")
     .read_text()
@@ -34,9 +29,7 @@ def file_of(name: str) -> Path:
     return found[0]
 
 
-@pytest.mark.parametrize(
-    ("name", "case"), sorted(set(TEST_FILE.findall(TEXT + CALLS + WHICH_TESTS)))
-)
+@pytest.mark.parametrize(("name", "case"), sorted(set(TEST_FILE.findall(TEXT + WHICH_TESTS))))
 def test_tests_cited_in_the_architecture_document_exist(name: str, case: str) -> None:
     text = file_of(name).read_text()
     for part in filter(None, case.split("::")):
@@ -73,46 +66,3 @@ def test_packages_in_the_code_map_exist() -> None:
             parent = names[0]
             folders += names
     assert [each for each in folders if not (ROOT / each).is_dir()] == []
-
-
-def record_calls(address, acquire):
-    """Return the name and the file of each function that any thread calls during `acquire(client)`, on a client with a session."""
-    calls = []
-
-    def record(frame, event, _):
-        if event == "call":
-            file = frame.f_code.co_filename.rpartition("/holdfast/")[2]
-            calls.append((frame.f_code.co_qualname, file))
-
-    threading.setprofile(record)
-    sys.setprofile(record)
-    try:
-        with holdfast.connect_sync(address) as client:
-            assert client.acquire_lock("first")
-            calls.clear()
-            acquire(client)
-            return calls.copy()
-    finally:
-        sys.setprofile(None)
-        threading.setprofile(None)
-
-
-def acquire_on_the_event_loop(client):
-    client.lock("key", wait=60, reentrant=True).acquire()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("heading", "acquire"),
-    [
-        ("On the event loop", acquire_on_the_event_loop),
-        ("From a blocking caller", lambda client: client.acquire_lock("key")),
-        ("From the event loop to a store", acquire_on_the_event_loop),
-    ],
-)
-def test_acquire_calls_the_functions_of_its_documented_path_in_order(heading, acquire, tmp_path):
-    section = CALLS.partition(f"### {heading}\n")[2].partition("\n#")[0]
-    path = re.findall(r"^\| `([\w.]+)` \| `([\w/]+\.py)` \|", section, re.MULTILINE)
-    later_calls = iter(record_calls(f"sqlite:///{tmp_path}/locks.db", acquire))
-    assert len(path) >= 5
-    assert [step for step in path if step not in later_calls] == []

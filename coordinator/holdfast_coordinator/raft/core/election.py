@@ -213,7 +213,8 @@ class Election:
         """Lead again if this node stepped down in this term, and a quorum turns out to be merely slow.
 
         The first slow sync of the followers looks like a partition, and an election would take several such syncs.
-        Resuming is safe: this node won the term, and neither its term nor its log has changed since.
+        Resuming is safe: this node won the term, and neither its term nor its log has changed since, as if it had only paused.
+        A restarted node never resumes, because a crash can lose entries that it has sent.
         """
         replica, raft = self._replica, self._replica.raft
         if not ack.term == raft.term == self._led_term or ack.stamp > replica.stamp:

@@ -1,10 +1,22 @@
 """The adapter around pysyncobj, and the only product module that imports it or names its private members.
 
 `Raft` subclasses the library's node and overrides the methods that are unsafe or unused. `KernelTransport` is its transport and
-passes every message to the kernel. docs/internals/engine.md lists each private member.
+passes every message to the kernel. A node refuses to start with another version of the library.
 
 pysyncobj keeps its state in name-mangled attributes: `self.__x` in the library is `_SyncObj__x`, which a subclass can
 override. `Raft` gives readable aliases to those that the kernel uses.
+
+The library still sends, appends, acknowledges and commits entries. These of its private members are in use:
+
+* Extended: `__connectedToAnyone` (D19), `__onBecomeLeader`, `__getEntries` (bounded batches, D5).
+* Replaced: `__generateRaftTimeout`, `__getPrevLogIndexTerm` (D5), `__applyLogEntries` (D12), `_checkCommandsToApply` (D35).
+* Disabled: `__tryLogCompaction` (D1), `__doApplyCommand`, `__loadDumpFile`, `_applyCommand` (D15, D34).
+* Called: `__sendAppendEntries`; the transport's `_onMessageReceived`, `_onNodeConnected` and `_onNodeDisconnected`.
+* Read: `__raftCurrentTerm`, `__connectedNodes`, `__raftLog`, `__transport`; a node's `_id`.
+* Written: `__raftState`, `__raftLeader`, `__raftCommitIndex`, `__raftLastApplied`, `__raftElectionDeadline`, `__raftMatchIndex`,
+  `__raftNextIndex`, `__lastResponseTime`, `__newAppendEntriesTime`, `__otherNodes`, `__readonlyNodes`, `__serializer`,
+  `__numOneSecondDumps`.
+* Module globals: `createJournal`, `createPoller` and `PIPE_NOTIFIER_ENABLED` during construction; `monotonicTime` permanently.
 """
 
 from __future__ import annotations

@@ -209,7 +209,7 @@ class Replica:
         """Move to a higher term as a follower, without casting a vote.
 
         pysyncobj learns terms only from vote requests and appends, so this delivers a vote request that no log can
-        satisfy.
+        satisfy. It bypasses the leader lease check, which can cause a needless election but cannot lose an entry.
         """
         if term <= self.raft.term:
             return self.count_dropped_message("notice of an older term")

@@ -7,6 +7,9 @@ A longer timeout only delays a failover, so each one grows only on evidence that
   replaces a leader that is silent or slow as quickly as ever.
 * Slow responses from a quorum lengthen the leader's quorum check.
 * Repeated elections without a winner double the election timeout until there is a leader.
+
+If a sync takes the time d (up to 3 s) on every disk, the election timeout is at least 5 d. A test in virtual time, with a d of
+0.5 s and of 2 s, requires a failover in less than 19 d.
 """
 
 from __future__ import annotations

@@ -6,7 +6,16 @@ A message waits until every change that the journal had when the message was que
     time 1  entry 8 arrives; its acknowledgement stays in the outbox, because A lacks 8
     time 2  A ends; 7 is acknowledged, write B starts, and the acknowledgement of 8 waits for B
 
-A leader's messages wait only for its term, because none of them says what is on its own disk.
+A leader's messages wait only for its term, because none of them says what is on its own disk. A leader that crashes may lose
+entries that it has sent, but it never leads that term again, so no two entries get the same index and term.
+
+Raft's proof needs only that a node never forgets what another node, or the commit rule, has relied on. Three more rules see to that:
+
+* The leader's own copy counts only up to its durable index (`Raft._is_durable_on_quorum`). Followers alone can be the quorum.
+* A write counts only for entries that the log still has, and for a vote that has not changed since the write began.
+* A failed write stops the node, and no message that waited for it is sent.
+
+A node may thus apply a committed entry that its own disk lacks. It receives that entry again after a crash.
 
 These writes run beside the event loop, with two exceptions. A very fast disk is written in place, because the hand-over to a thread
 would cost more than the wait. And the loop waits for a write that is hung or far behind: that bounds what piles up in memory,

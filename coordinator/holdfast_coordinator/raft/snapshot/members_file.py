@@ -6,6 +6,8 @@ changes too. This rule also rejects a stale file that an older release failed to
 
     CRC-32C of the rest, index and term of the snapshot                             20 bytes, little-endian
     the membership as in a snapshot's payload; nothing if it has never changed
+
+A node that has lost both its snapshot and this file cannot lead. It finds its peers through cluster.yml, its log and other nodes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Only the start of the payload stays in memory. The rest is in a file without a name, which the system frees when the node ends.
 The copy needs no lock table, quorum or new log entry, so it also serves during a repair and at shutdown.
+
+`df` counts that file, and `du` does not. On a nearly full disk, the whole copy stays in memory instead.
 """
 
 from __future__ import annotations

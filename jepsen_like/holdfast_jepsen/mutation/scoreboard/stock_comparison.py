@@ -3,6 +3,9 @@
 Both sides have the same clients, workloads, fault schedules, network and checkers; `sim.node.stock_engine` lists which parts are
 the library's. No run of the corrected engine may be invalid. For stock pysyncobj, the table counts the invalid runs and gives a
 command to replay the first.
+
+With `--seeds 20 --fault-seconds 8`, stock pysyncobj passes under partitions, pauses and kills. Under `partition,power`, it fails in
+16 seeds, because it never syncs its log.
 """
 
 from __future__ import annotations

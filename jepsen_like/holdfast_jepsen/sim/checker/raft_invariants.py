@@ -204,7 +204,7 @@ class RaftInvariants:
         """Record that a node has lost its disk, and with it the term and the entries that it had acknowledged.
 
         The votes that it cast before are still checked against new ones, up to the term in which an operator readmits it.
-        In later terms no candidate can win with a forgotten vote (docs/internals/engine.md has the proof).
+        In later terms no candidate can win with a forgotten vote (raft/membership/peers.py has the proof).
         """
         self._nodes[name] = _NodeRecord(lost=self._nodes[name].durable)
         self.admitted_in.pop(name, None)

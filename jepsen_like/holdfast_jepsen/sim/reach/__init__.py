@@ -2,6 +2,10 @@
 
 There is one module for each area of the product. Any `SEEDS_PER_ROUND` consecutive seeds cover every scenario. The scenarios are
 assigned to the even seeds first, and then to the last odd seeds of a round. All other seeds make their choices at random.
+
+The gate requires only that each default seed is valid. `make sim` and the release tier also require that these seeds together
+reach every situation, because an unrelated change can move a situation to other seeds. They reach 80 % of the branches that
+`holdfast-jepsen branches` counts.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Tests that the hand-over state machine gives a grant exactly one owner for every order of transitions."""
 
+import inspect
 import itertools
-import re
-from pathlib import Path
 from typing import get_args
 
 from holdfast.locks.sessions.handover import Handover, State
@@ -34,8 +33,5 @@ def test_grant_delivery_state_follows_transition_table_for_every_event_sequence(
 
 
 def test_documented_diagram_shows_every_grant_delivery_state():
-    page = (Path(__file__).parents[4] / "docs/internals/calls.md").read_text()
-    (diagram,) = [
-        each for each in re.findall(r"```\n(.*?)```", page, re.DOTALL) if "requested" in each
-    ]
+    diagram = inspect.getdoc(inspect.getmodule(Handover))
     assert [each for each in get_args(State) if each not in diagram] == []
