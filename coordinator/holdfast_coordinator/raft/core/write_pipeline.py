@@ -9,7 +9,7 @@ A message waits until every change that the journal had when the message was que
 A leader's messages wait only for its term, because none of them says what is on its own disk. A leader that crashes may lose
 entries that it has sent, but it never leads that term again, so no two entries get the same index and term.
 
-Raft's proof needs only that a node never forgets what another node, or the commit rule, has relied on. Three more rules see to that:
+Raft's proof needs only that a node never forgets what another node, or the commit rule, has relied on. Further rules ensure that:
 
 * The leader's own copy counts only up to its durable index (`Raft._is_durable_on_quorum`). Followers alone can be the quorum.
 * A write counts only for entries that the log still has, and for a vote that has not changed since the write began.
