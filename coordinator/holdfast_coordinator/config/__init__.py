@@ -8,8 +8,8 @@ also the same `limits` and `quotas`. The environment is passed in as a parameter
 `exposure` validate the sections, and `empty_settings` rejects settings that are present but empty. `listening` reads where this
 machine listens. `concerns` finds valid settings that deserve a warning. `types` defines the result.
 
-A new setting is a field in the struct of its section, with a docstring below it. Run `make generate`, which puts the first paragraph
-of that docstring on the configuration page.
+A new setting is a field in the struct of its section, with a docstring below it. Run `make generate`, which puts the first
+paragraph of that docstring on the configuration page.
 """
 
 from __future__ import annotations
