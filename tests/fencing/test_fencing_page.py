@@ -63,7 +63,7 @@ def run_page(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
             printed = ""
             compared += 1
     assert not printed
-    assert (ran, compared) == (5, 3)
+    assert (ran, compared) == (4, 2)
     namespace["engine"].dispose()
     for each in opened:
         each.close()

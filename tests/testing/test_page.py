@@ -55,4 +55,4 @@ def test_guide_example_fails_without_fencing_token_and_passes_with_it(project: P
     assert "[with_the_fence] PASSED" in told, told
     assert "[without_the_fence] FAILED" in told, told
     assert "assert ['p-1', 'p-1'] == ['p-1']" in told
-    assert "1 failed, 3 passed" in told, told
+    assert "1 failed, 2 passed" in told, told

@@ -17,7 +17,7 @@ the test run, so that worker ends the pause before its first call.
 
 A test database is one that has the name in `TEST["NAME"]`, or else a name that begins with `test_`. A mirror has the test database
 of the alias that it mirrors. `--parallel` copies Holdfast's tables only if they exist already, as after a lock in a migration or
-with `--keepdb`. Such a copy logs that it may have lost records.
+with `--keepdb`. Such a copy logs that it may have lost records. The runner does not delete the store beside a SQLite test file.
 
 Mistakes to avoid:
 * Adding a member to `Client` that reads its settings or its thread, without overriding it in `ProjectClient`. That subclass does

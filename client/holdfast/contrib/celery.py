@@ -9,8 +9,15 @@
 
 A `payment` handler needs no base class: call it from any task, or register it as a task itself.
 
-A task never runs without its lock, and no message disappears silently. A task whose key is held returns to the queue. A
-task whose key is done or in doubt is not requeued: waiting settles nothing, and the work would repeat once its result expires.
+A task never runs without its lock, and no message disappears silently. It returns to the queue if a later delivery may get the
+lock: its key is held or delayed, a limit is reached, the store gives no definite answer, or an operator must first end `Sealed`,
+`RecordsLost` or `ClusterReplaced`. It keeps its id, and runs again after a random delay of up to a minute. A task that is called
+directly or with `apply` raises instead. With RabbitMQ's quorum queues, use `task_routes`, because Celery's retries ignore a
+`queue=` given when the task was sent.
+
+A task whose key is done or in doubt is not requeued: waiting settles nothing, and the work would repeat once its result expires.
+
+An option that resembles one of Holdfast's but would have no effect, such as `lock_timeout`, raises `ImproperlyConfigured`.
 
 A running task cannot be cancelled. If its lock is lost, only a fencing token check at the resource can stop its writes.
 Each app has one client in each process, including Celery's forked workers.
@@ -192,7 +199,7 @@ class _LockingTask(_Task):
     lock_max_hold: Duration | None = None
     """Seconds after which a task that hangs loses the lock; None: never."""
     lock_attempts_max: int = ATTEMPTS_MAX
-    """Maximum number of requeues before the task fails."""
+    """Maximum number of requeues before the task fails. Requeues do not count against `max_retries`."""
 
     abstract = True
     _around_call: Callable[..., Any]
@@ -411,6 +418,9 @@ class LockedTask(_LockingTask):
     On a cluster, a note lacks the task's id if the task's thread already held another lock. If the broker does not mark its
     redeliveries either, a redelivery that meets such a note is dropped.
 
+    A task whose only key is done succeeds with the stored text. It fails with `AlreadyDone` if it has several keys or its key is
+    declined, and with `InDoubt` if its key is in doubt or pending.
+
     If the task raises or retries, its hold is failed. The lock has the note `celery task <id>`. A task that returns a coroutine
     fails with `TypeError`, unless a base class runs that coroutine to its end; the same holds for a `OnceTask`.
     """
@@ -566,9 +576,31 @@ class LockedTask(_LockingTask):
 class OnceTask(_LockingTask):
     """The base of a task that runs once for each key. Its attributes are options of `@app.task(base=OnceTask, ...)`.
 
-    The rules are those of `Client.once`; `lock` names further keys. Other base classes may come before or after this one. Their
-    `__call__` runs inside the attempt, so the result is stored only after they have returned. `Client.settle` and
-    `Client.reconcile` accept the task itself, and run `once_recover` inside those `__call__` methods too.
+    The rules are those of `Client.once`, without its options `progress_within`, `context`, `on_at_risk` and `on_lost`; `lock` names
+    further keys. Other base classes may come before or after this one. Their `__call__` runs inside the attempt, so the result is
+    stored only after they have returned. `Client.settle` and `Client.reconcile` accept the task itself, and run `once_recover`
+    inside those `__call__` methods too.
+
+    A task that starts and does not return leaves its key in doubt, unless its exception is listed in `once_final` or
+    `once_no_effect`. That includes `self.retry()` without a listed `exc`, `self.replace()`, both time limits, and an error of
+    another lock that the task takes.
+
+    * After the hard `time_limit`, the task fails. Send it again, or set a shorter `soft_time_limit` so that it retries.
+    * A task that returns after it has lost its lock is requeued. The next delivery finds the key done or in doubt.
+    * A task whose result cannot be stored succeeds, and its duplicates fail with `ResultNotReadable`.
+    * `PayloadMismatch` and `InDoubt` fail the task despite `autoretry_for`. After `holdfast resolve`, send it again.
+
+    If the broker delivers a running task again, the copy returns to the queue, in the state `RETRY`, until the original has ended.
+    These requeues drop the message's `expires`, and last for up to a month, whatever `lock_attempts_max` is. Let `expires` exceed
+    the task's duration, or Celery revokes the copy. The copy recognizes its original by the holder's note, which with `lock_wait`
+    needs the right `read`. Without that note, as after a direct call, it is requeued like any other task.
+
+    `Pending` does not count as a retry, and a direct or eager call raises it. In a worker, its effect depends on the options:
+
+    * With `once_recover` and `once_keep`, and outside a chain, group or callback, the message is acknowledged and left to
+      `reconcile` and `settle`. The state stays `PROVIDER_PENDING`, so `result.get()` does not return.
+    * Any other task with `once_recover` returns after `check_after` or a backoff, within 15 minutes, and fails after 3,000 checks.
+    * A task without `once_recover` fails, and an operator resolves the key.
 
     The `__call__` of another base class must call the task's function once, in the same thread. It is skipped for a duplicate, and
     gets None as the result where `once_recover` finds nothing.

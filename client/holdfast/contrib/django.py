@@ -54,9 +54,21 @@ def get_client() -> holdfast.Client:
     """Return the project's blocking client. Nothing is read or opened yet, so a module may keep it in a global name.
 
     Each call of the client uses the store at `settings.HOLDFAST_ADDRESS`, or else the database that Django's default connection
-    names at that time. With SQLite, the store is a file beside the database. A call raises `ImproperlyConfigured` if there is no
-    such store, or if a test would change the records of the application's real store. `settings.HOLDFAST_OPTIONS` has further
-    arguments of `connect_sync`. A test gets an empty store like this:
+    names at that time. `settings.HOLDFAST_OPTIONS` has further arguments of `connect_sync`. A call raises `ImproperlyConfigured` if
+    there is no such store, as for SQLite in memory.
+
+    * Beside a SQLite file `db.sqlite3`, the store is `db.sqlite3.holdfast`. Back up or delete both together, but do not back up the
+      further file that ends in `-holdfast`.
+    * Run `holdfast move` before you set or change `HOLDFAST_ADDRESS`. An empty setting means the default database, but
+      `LockedCommand` refuses it, because it may come from a variable that only some hosts have.
+    * Release a lock under the settings with which you took it. The connections of earlier settings stay open until `close`, so set
+      `HOLDFAST_ADDRESS` if your database backend computes or rotates its password.
+    * Only `holdfast ui` finds the store in Django's settings. Give other commands its address.
+
+    A rollback and `flush` keep Holdfast's records, and `dumpdata` omits them. A test may change records only in a store that is in
+    memory, belongs to the test database, or was set with `override_settings` or the fixture `settings`. If your own
+    `django_db_setup` gives the test database a name without `test_`, put that name into `TEST["NAME"]`. A test gets an empty store
+    like this, and `setUpTestData` needs the same through `enterClassContext`:
 
         def setUp(self):
             self.enterContext(override_settings(HOLDFAST_ADDRESS=f"memory://{uuid4()}", HOLDFAST_OPTIONS={}))

@@ -44,6 +44,9 @@ def leader_lifespan(
 ) -> Callable[[Starlette], AbstractAsyncContextManager[Mapping[str, Any]]]:
     """Create a Starlette or FastAPI lifespan that runs `work(grant)` while this process is the leader.
 
+    The work is cancelled when its lock ends, and the process then campaigns again. Work that returns stays the leader, so that no
+    other process repeats it. Only `await leadership.resign()` and a shutdown let the work clean up before a successor can begin.
+
     For two elections in one application, pass one as the `lifespan` of the other, with a different `state`.
 
     Args:

@@ -8,7 +8,8 @@
         connection.execute(...)         # your own tables
 
 It takes the driver's module, which names the parameter style (PEP 249). It does not begin, commit or retry a transaction, and
-refuses a connection that has none and will not begin one.
+refuses a connection that has none and will not begin one. In autocommit mode, PyMySQL may begin one with `BEGIN`; with mysqlclient,
+turn autocommit off.
 """
 
 from __future__ import annotations

@@ -35,12 +35,12 @@ def idempotency_key(payment: str | uuid.UUID, action: str, *, secret: bytes | No
 
     Args:
         payment: The payment id, or its lock key if each payment has its own lock. A UUID gives the same key as its text.
-        action: The operation, such as "capture" or "refund".
+        action: The operation, such as "capture". Give each partial refund its own, such as "refund/r-1".
         secret: Makes the hash an HMAC, so that a guessed id cannot be confirmed. Keep the secret as long as the payments:
             another one gives different keys.
 
     Returns:
-        49 characters: letters, digits and one `-`.
+        49 characters: letters, digits and one `-`. That fits the limits of Stripe (255) and Adyen (64).
 
     Raises:
         TypeError: The payment or the action is not text, for example a token.
@@ -69,7 +69,7 @@ def idempotency_uuid(payment: str | uuid.UUID, action: str, *, secret: bytes | N
         secret: An optional HMAC secret, as for `idempotency_key`.
 
     Returns:
-        The UUID as 36 characters.
+        The UUID as 36 characters, which also fits Square's limit of 45.
 
     Raises:
         TypeError: The payment or the action is not text.

@@ -155,7 +155,7 @@ def present(connection: Connection, fence: int) -> None:
 def stale_of(error: BaseException) -> Stale | None:
     """Convert a database error from the fencing trigger into a `Stale`.
 
-    PostgreSQL has aborted the transaction in either case.
+    PostgreSQL has aborted the transaction in either case. Pass a `Stale` to `report_late_write` to show it in the console.
 
     Args:
         error: An error from psycopg, or SQLAlchemy's wrapper around one.

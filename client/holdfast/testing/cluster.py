@@ -51,7 +51,14 @@ SETTLE_SECONDS: Final = 10.0
 
 
 class Cluster:
-    """An in-memory cluster whose time and faults a test controls."""
+    """An in-memory cluster whose time and faults a test controls. Nodes, disks and Raft are not simulated.
+
+    To simulate a kill, call `settle`, pause the client, and let its lease expire. Advancing the time does not wait for your own
+    threads or sockets, so synchronize with them through a `threading.Event`.
+
+    A partitioned or paused client needs the time to advance when it releases a lock, as at the end of a `with` block. Closing never
+    needs that, but the locks of such a client then stay held until their lease ends.
+    """
 
     def __init__(self) -> None:
         self._time = VirtualTime()

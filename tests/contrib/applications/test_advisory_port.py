@@ -18,7 +18,20 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 KEY = "accounts/1"
-SQLALCHEMY_PORT, DJANGO_PORT, HELPER = read_blocks("coming-from.md")
+(SQLALCHEMY_PORT,) = read_blocks("coming-from.md")
+DJANGO_PORT = """
+@transaction.atomic
+def deposit(account_id, amount):
+    with get_client().lock(f"accounts/{account_id}", wait=5, transaction=True):
+        account = Account.objects.get(pk=account_id)
+        account.balance += amount
+        account.save()
+"""
+HELPER = """
+def lock_until_commit(session, key):
+    with hf.lock(key, wait=5, transaction=session):
+        session.connection()
+"""
 (MODELS,) = read_blocks("locks-and-databases.md")
 PATIENT = ("wait=5", "wait=50")
 

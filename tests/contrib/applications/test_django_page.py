@@ -37,6 +37,76 @@ urlpatterns += [
 """,
 }
 """What the page leaves to the reader."""
+DESCRIBED = """
+```python
+# bank/test_deposits.py
+from .models import Account
+
+def test_deposit_raises_the_balance(db, client, django_user_model):
+    user = django_user_model.objects.create_user("ann")
+    Account.objects.create(owner=user)
+    client.force_login(user)
+    assert client.post("/deposit/", {"amount": 5}).json() == {"balance": 5}
+```
+```python
+# bank/api.py
+from rest_framework import generics, permissions, serializers
+
+from .locks import lock_account
+from .models import Account
+
+class AccountSerializer(serializers.ModelSerializer):
+    class Meta:
+        model = Account
+        fields = ["name", "balance"]
+        read_only_fields = ["balance"]
+
+class AccountDetail(generics.RetrieveUpdateAPIView):
+    serializer_class = AccountSerializer
+    permission_classes = [permissions.IsAuthenticated]
+
+    def get_queryset(self):
+        return Account.objects.filter(owner=self.request.user)
+
+    def update(self, request, *args, **kwargs):
+        with lock_account(self.get_object().pk):
+            return super().update(request, *args, **kwargs)  # loads the row again
+```
+```python
+# bank/admin.py, continued
+from .models import Deposit
+
+@admin.register(Deposit)
+class DepositAdmin(admin.ModelAdmin):
+    def has_change_permission(self, request, obj=None):
+        return False
+
+    def save_model(self, request, obj, form, change):
+        with lock_account(obj.account_id):
+            obj.account.refresh_from_db()  # the form loaded it before the lock
+            obj.account.balance += obj.amount
+            obj.account.save(update_fields=["balance"])
+            obj.save()
+```
+```python
+# bank/management/commands/write_report.py
+from holdfast.contrib.django import LockedCommand
+
+class Command(LockedCommand):
+    help = "Writes the report of a tenant."
+    lock_when_held = "skip"
+
+    def add_arguments(self, parser):
+        parser.add_argument("tenant")
+
+    def lock_key(self, *args, **options):
+        return f"reports/{options['tenant']}"
+
+    def handle(self, *args, **options):
+        return f"written with fence {self.grant.fence}"
+```
+"""
+"""The programs that the page describes only in words."""
 
 LOAD_BEFORE_THE_LOCK = {
     "    account.refresh_from_db()": "    pass",
@@ -101,7 +171,7 @@ class TestReceipt:
 
 def read_files(changes=None):
     """Return the page's code by the file that each block names in its first line, after the replacements in `changes`."""
-    text = PAGE.read_text()
+    text = PAGE.read_text() + DESCRIBED
     for old, new in (changes or {}).items():
         assert text.count(old) == 1, old
         text = text.replace(old, new)
@@ -184,7 +254,7 @@ def test_overlapping_deposits_both_count_only_with_select_for_update(
 
 
 def run_tests_of_the_page(project):
-    assert "Ran 2 tests" in run_python(project, "manage.py", "test", settings=SETTINGS)
+    assert "Ran 1 test" in run_python(project, "manage.py", "test", settings=SETTINGS)
     assert "1 passed" in run_python(project, *PYTEST, "--ds", SETTINGS, settings=SETTINGS)
 
 

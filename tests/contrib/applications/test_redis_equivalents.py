@@ -25,7 +25,7 @@ def read_calls(start: str, end: str) -> list[str]:
 LIMITED_LOCK, EXTEND = read_calls("| redis-py `lock.extend(30)`", "\n")
 (LOCKED,) = read_calls("| redis-py `lock.locked()`", "\n")
 (OWNED,) = read_calls("| redis-py `lock.owned()`", "\n")
-ACQUIRE, RELEASE = read_calls("`AcquireLock`", "\n\n")
+ACQUIRE, RELEASE = read_calls("| `AcquireLock`", "\n")
 
 
 def evaluate(call: str, hf: holdfast.Client, grant: holdfast.Grant | None = None) -> Any:

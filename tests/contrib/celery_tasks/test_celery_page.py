@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -27,9 +25,18 @@ from kit.waiting import block_until
 pytestmark = pytest.mark.sampled("database")
 
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "celery.md"
-WORKER, TEST, LATE_COMMIT, PAYMENT_TASK, ONCE_TASK = re.findall(
+WORKER, PAYMENT_TASK, ONCE_TASK = re.findall(
     r"^```python\n(.*?)^```$", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL
 )
+LATE_COMMIT = """
+@task_postrun.connect
+def end_session(state, **_):
+    try:
+        if state == "SUCCESS":
+            Session.commit()
+    finally:
+        Session.remove()
+"""
 KEY = "accounts/1"
 WITHIN_SECONDS = 50
 
@@ -164,22 +171,6 @@ def test_task_that_fails_before_its_commit_frees_the_key(source, locks):
         assert not locks.is_held(KEY)
 
 
-@pytest.mark.usefixtures("database")
-def test_documented_test_passes(tmp_path):
-    (tmp_path / "tasks.py").write_text(WORKER)
-    (tmp_path / "test_tasks.py").write_text(TEST)
-    run = subprocess.run(
-        [sys.executable, "-m", "pytest", "test_tasks.py"],
-        cwd=tmp_path,
-        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
-    )
-    assert run.returncode == 0, run.stdout
-
-
 @pytest.mark.usefixtures("environment")
 def test_documented_once_task_stores_a_refusal_and_recovers_after_a_timeout():
     carrier = Mock()
@@ -195,9 +186,10 @@ def test_documented_once_task_stores_a_refusal_and_recovers_after_a_timeout():
 
 
 @pytest.mark.usefixtures("environment")
-def test_documented_task_retries_a_payment_whose_response_was_lost(locks):
+def test_documented_task_retries_a_payment_whose_response_was_lost(locks, monkeypatch):
     shop = Shop()
     shop.fail("response")
+    monkeypatch.setitem(sys.modules, "payments", Mock())
     with locks.client() as hf, run_program(WORKER + PAYMENT_TASK) as tasks:
         tasks.collect = hf.payment("payments/{payment}", **shop.options)(shop.send)
         assert tasks.collect_later.apply(("p-1", 500)).get() == PAID

@@ -6,7 +6,7 @@
 * **Done** implies that the rows are committed. A call that has run is otherwise in doubt or pending, and not without a reason.
   If its session could store nothing more, one warning says so. A later request in the same transaction gets its keys.
 
-These are the exceptions. "What watching guarantees" in docs/reference/frameworks.md has the same list.
+These are the exceptions. "What watching guarantees" in docs/reference/frameworks.md has those that can lose data.
 
 | exception | property |
 | --- | --- |

@@ -21,7 +21,10 @@ therefore follows two rules.
 2. The end of a transaction is read from its state. Events only make the release prompt, because one that is due may never come,
    as when the ROLLBACK of a closing session fails. So each `observe` returns a poll, which depends on no such event.
 
-`tests/transactions/generated/` holds the watchers against these rules with generated transactions.
+`tests/transactions/generated/` holds the watchers against these rules with generated transactions, and lists the exceptions.
+
+If a program imports SQLAlchemy only after it has made its client, watching begins at the next lock or handler. In a transaction
+that is older than the listeners, a call in an `after_commit` listener can treat the transaction as rolled back.
 
 Keys are free within about a second after the block and the transaction have ended, with three exceptions. The keys of a call
 without a result wait for a `Connection` that stays open after its commit. If Django's commit meets a lost connection, the keys can

@@ -4,6 +4,16 @@ The watch is listed in the handler's `contextvars` context, so child tasks, `to_
 
 The result is stored when each transaction that was open at the handler's return has committed. These cases are less obvious:
 
+* These leave the key in doubt although a commit may succeed: a caught database error that the transaction is not known to have
+  survived, such as a deadlock inside a savepoint on MySQL; a failure of the store after the commit; and an earlier `on_commit`
+  callback of Django that raises.
+* A call that has written keeps its keys until the transaction ends even if it has no result, because the caller may still commit.
+* The same call is made again before the commit: in that transaction it returns the first result, and a call that needs a key of its
+  option `lock` shares that key. In another transaction of the same thread or task it raises `NotAcquired`.
+* The client closes before the commit: the result is still stored at the commit.
+* `reconcile` commits the named session after each key, or rolls it back if the lookup fails. It does the same with a session in
+  which only the lookup of a `once` handler has written, and opens no Django transaction. If `transaction` names a parameter, it
+  uses that parameter's default value. Inside the caller's own transaction, results are reported as `uncommitted`.
 * DDL on MySQL or MariaDB commits the rows early: the result still waits for the framework's commit.
 * A `Session` uses a `Connection` that has its own transaction: the result waits for that transaction too, even if the session
   closes without a commit. It is stored at that commit, or about 0.1 s later if the connection is asynchronous or the program keeps

@@ -2,6 +2,9 @@
 
 `acquiring/snapshots.py` has the rule. Only these databases keep one snapshot for a transaction by default, and MySQL lets such a
 transaction overwrite a newer row. At the same level, PostgreSQL refuses that write by itself.
+
+A block that reads nothing, or only with `FOR UPDATE` or `FOR SHARE`, is not refused. A handler is refused before any of its
+functions runs, and its key stays as it was.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The first scenario has no fault, and discovers the calls that the handler makes. Each possible fault at each call then gets a
 scenario. Many scenarios end in the same state, so only one per state is extended with further steps and a second fault.
 
-docs/guide/testing_workers.md has the main rules that a handler must keep. These are their details:
+`check_handler` states the main rules that a handler must keep. These are their details:
 
 * Any number of consecutive `later` functions may run between two lookups, so `book` may get `Reversed` without `Paid`.
 * After a change at the provider or a loss of Holdfast's records, the books may differ from the charges until the next lookup. If
@@ -69,8 +69,14 @@ def check_handler(
 ) -> None:
     """Test a `payment` or `once` handler with crashes, timeouts, late requests, duplicates, and expired or lost records.
 
-    Money must move at most once, and the books must agree with the provider. One check covers one behaviour of the fake
-    provider, and sees only the effects that `charges` and `bookings` return:
+    These rules must hold:
+
+    * Money moves at most once, and is booked at most once. It has moved after a success, and has not after a decline.
+    * The books equal the charges whenever Holdfast reports the payment as finished.
+    * Once the faults stop, a handler with `find` or `recover` books every successful charge, unless its key needs a person.
+    * `find` finds a payment that is processing or 31 days old, agrees with the handler, and returns no other order's payment.
+
+    One check covers one behaviour of the fake provider, and sees only the effects that `charges` and `bookings` return:
 
         check_handler(
             collect, lambda handler: handler(order), provider=fake, reset=reset,
@@ -85,12 +91,15 @@ def check_handler(
         call: Calls its argument as a delivery would call the handler. It runs for each delivery, so it may vary a message id.
         provider: The object or module through which the handler calls the fake; for an HTTP mock, the SDK's client. Its public
             methods are made to fail, and those of its attributes.
-        reset: Empties the fake, with its idempotency keys, and the books. It runs before each fault scenario.
+        reset: Empties the fake, with its idempotency keys, and the books. It runs before each fault scenario. A new
+            `Ledger("sqlite://")` is in memory, and much faster than a file.
         charges: Returns one entry, such as the amount, for each payment whose money the fake has now. A payment that is declined,
             processing or reversed has none.
-        bookings: Returns an equal entry for each payment that the books count as paid now.
+        bookings: Returns an equal entry for each payment that the books count as paid now. For a refund handler, both
+            functions list refunds, and one that is booked before its request may appear here first.
         books: The object through which the handler books, such as a repository. Its methods are made to fail too, and its
-            `rollback` is called after a kill. SQL statements fail even without it.
+            `rollback` is called after a kill. Statements of `sqlite3` and blocking psycopg fail even without it, also through
+            Django or SQLAlchemy.
         later: What the fake does after some days: it decides or reverses a payment, or forgets its idempotency keys. Each function
             of a list runs once in a scenario, in order, and only after the handler has called the provider. Several may run
             between two lookups.
