@@ -84,7 +84,7 @@ redis_databases: separate
 # Limits the format level during an upgrade, so that nodes can return to the previous version (docs/operations/upgrading.md).
 # format_level_max: 12
 
-# The web console at /ui/ of each node (docs/operations/console.md).
+# The web console at /ui/ of each node (docs/operations/operators.md#the-console).
 # console: false
 
 # A request beyond a limit gets 429 `limit_reached` (or 413) with the name of the limit.

@@ -98,7 +98,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "Caps the format level during an [upgrade](../operations/upgrading.md), so that you can still downgrade.",
         ValueRange(LOWEST_SERVED_LEVEL, HIGHEST_LEVEL),
     ),
-    "console": SettingDoc("Serves the [console](../operations/console.md) at `/ui/`. It may differ by node."),
+    "console": SettingDoc("Serves the [console](../operations/operators.md#the-console) at `/ui/`. It may differ by node."),
     "redis_databases": SettingDoc(
         "Whether [Redis database numbers](../guide/redis-port.md#databases) have `separate` or `shared` locks. "
         "If it is omitted, a cluster keeps its mode, and a new one uses `separate`."

@@ -1,6 +1,6 @@
 """The options of a lock, defined once for the asynchronous and the blocking client.
 
-docs/internals/recipes.md has the steps for adding an option. Limits that only the cluster knows are checked there.
+The docstring of this package has the steps for adding an option. Limits that only the cluster knows are checked there.
 """
 
 from __future__ import annotations
