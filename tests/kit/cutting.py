@@ -26,6 +26,8 @@ POINTS_MAX: Final = 1_000
 CUTS_AT_ONCE: Final = 8
 """Each cut takes as long as a lease or a timeout, so several of them wait together."""
 TRIES_MAX: Final = 10
+VICTIM_SECONDS_MAX: Final = 150.0
+"""On an overloaded machine, a victim can use up the wait and the timeout of several calls before it reaches its point or fails."""
 IGNORE_ABANDONED_CONNECTIONS: Final = pytest.mark.filterwarnings(
     "ignore:.*was deleted while still open:ResourceWarning"
 )
@@ -186,7 +188,9 @@ def _cut_at(point, target, run_victim, run_successor):
         with CuttingRelay(target, point) as relay, ThreadPoolExecutor(1) as thread:
             victim = thread.submit(run_victim, relay, name)
             try:
-                block_until(lambda: relay.cut_after or victim.done())  # noqa: B023 - called at once
+                block_until(
+                    lambda: relay.cut_after or victim.done(), seconds_max=VICTIM_SECONDS_MAX
+                )  # noqa: B023 - called at once
                 if relay.cut_after:
                     run_successor(name)
                     return True
