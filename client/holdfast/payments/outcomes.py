@@ -97,6 +97,7 @@ class Processing(_OutcomeBase):
 
     Args:
         check_after: How long `reconcile` waits before asking the provider again; one hour by default. Converted to seconds.
+            The first lookup also waits for the reconciler's `older_than`, which is a minute by default.
         action: What the caller needs to continue the payment, such as a checkout URL or a client secret.
 
     Raises:
