@@ -117,7 +117,8 @@ async def main(directory: Path | None) -> None:
                     await every_screen(browser, cluster.url("n1"), directory)
 
 
-wanted = Path(sys.argv[1]) if len(sys.argv) > 1 else None
-if wanted is not None:
-    wanted.mkdir(parents=True, exist_ok=True)
-asyncio.run(main(wanted))
+if __name__ == "__main__":
+    wanted = Path(sys.argv[1]) if len(sys.argv) > 1 else None
+    if wanted is not None:
+        wanted.mkdir(parents=True, exist_ok=True)
+    asyncio.run(main(wanted))
