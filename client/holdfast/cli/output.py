@@ -1,4 +1,4 @@
-"""Prints command results to standard output and diagnostics to standard error."""
+"""Prints command results to standard output and diagnostics to standard error. Control characters are escaped."""
 
 from __future__ import annotations
 

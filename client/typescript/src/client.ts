@@ -96,8 +96,9 @@ export interface LockOptions {
  * The default is from `HOLDFAST_ENDPOINTS`. Name all nodes, so that the client can fail over. It begins at the first URL,
  * so give the clients of a large fleet the URLs in different orders.
  *
- * All URLs must lead to one cluster. A request without a response also goes to the next node, usually after a second. A busy
- * client opens a WebSocket, and moves to the leader if that has one of these URLs.
+ * All URLs must lead to one cluster, or an acquire throws `Unsuitable`. A request without a response also goes to the next node,
+ * usually after a second. A busy client opens a WebSocket, and moves to the leader if its address in cluster.yml is one of these
+ * URLs, with the same host name.
  */
 export function connect(endpoints?: string | readonly string[], options?: ClientOptions): Client {
   return new Client(endpoints, options);
@@ -110,6 +111,8 @@ export function connect(endpoints?: string | readonly string[], options?: Client
  * blocks the event loop, so start hundreds of thousands in several steps, each shorter than half of `ttlMs`.
  *
  * An idle client never keeps a process alive. Warnings have the type `HoldfastWarning`, and go to `process.on("warning")`.
+ * Node.js prints a warning before it calls your listener, and treats an error of that listener as an uncaught exception.
+ *
  * Renewals, background retries and the `abort` listeners of a lost session run in the `AsyncLocalStorage` context in which the
  * package was loaded. So import it at startup, and wrap a listener that needs a request's context in `AsyncResource.bind`.
  */
@@ -160,7 +163,9 @@ export class Client {
   /**
    * Run `work` under the lock of one or several keys, which are granted together, and return its result.
    *
-   * @throws NotAcquired The lock was not free within `waitMs`.
+   * If `work` throws, the lock is released as failed, and the call throws that error even if the lock was lost too.
+   *
+   * @throws NotAcquired The lock was not free within `waitMs`, or its key is done or in doubt.
    * @throws LockLost The lock may have been lost before `work` ended. The refusal of the release can be the first sign of that.
    * @throws TypeError `work` has returned a generator, whose body would run without the lock.
    */
@@ -177,7 +182,7 @@ export class Client {
   }
 
   /**
-   * Return the lock of one or several keys, or null if it is not free within `waitMs`.
+   * Return the lock of one or several keys, or null if it is not free within `waitMs`, or if a key is done or in doubt.
    *
    * Write `await using lock = await hf.tryLock(key)`, or call `lock.release()` in a `finally`.
    */
@@ -265,9 +270,10 @@ export class Client {
   /**
    * Acquire a lock and return true, or return false if it is not free. It is renewed until `releaseLock`. Prefer `tryLock`.
    *
-   * Until `releaseLock`, no further `acquireLock` of this client gets the key, even if the lock is lost. Such refusals warn with
-   * the code `HOLDFAST_KEY_BLOCKED`. Beyond 10,000 unreleased lost locks, the client forgets the oldest, whose late release can
-   * then free a later lock.
+   * Until `releaseLock`, no further `acquireLock` of this client gets the key, even if the lock is lost. Such refusals warn about
+   * once per `ttlMs`, with an `Error` that has the `code` `HOLDFAST_KEY_BLOCKED` and the `key`, and that names the file and line
+   * of the blocking call. Other clients, `tryLock`, `withLock`, `once` and `payment` get a lost key as usual. Beyond 10,000
+   * unreleased lost locks, the client forgets the oldest, whose late release can then free a later lock.
    *
    * False does not mean that the work is done: the holder may have another message, so deliver this one again.
    */
@@ -316,6 +322,9 @@ export class Client {
    *
    * Without a lookup (`recover` with `verify: true`), that means once within `retainMs`.
    *
+   * The function takes one plain object. A key template belongs to one handler, which may be defined again, as for each request,
+   * if it and its `recover` keep their names and source texts. The same holds for a payment with its `find` and `book`.
+   *
    * If the result exceeds 4,096 bytes or is not plain data, the key is done without it: the caller gets the value, and duplicates
    * throw `ResultNotReadable`. Duplicates read `undefined` as null, and a small `bigint` as a number. A timeout or an abort
    * error, also as a `cause`, leaves the key in doubt. So does a result that is or contains unfinished work, such as a generator
@@ -347,6 +356,10 @@ export class Client {
    *
    * The error of such a call says so in its property `holdfastNote`. `send`, `find` and `book` each get their own deep copy of
    * the arguments.
+   *
+   * After `send` has returned a decline, `find` runs once more, and any other outcome that it finds counts instead. If `find`
+   * throws, so does the call. If it finds nothing and the decline's reason is the text of a lost response, the call throws
+   * `UnknownOutcome`.
    *
    * @param key A template such as `payments/{payment}/collect`, which names properties of the arguments.
    * @param send Sends the request, with the attempt's `idempotencyKey`. It runs only after `find` has returned null or,
@@ -382,7 +395,11 @@ export class Client {
     );
   }
 
-  /** Look up the keys of `once` handlers and payments that are in doubt or pending, and report on each. Any number of passes may run at once. */
+  /**
+   * Look up the keys of `once` handlers and payments that are in doubt or pending, and report on each.
+   *
+   * This is one pass, which throws an error of the cluster instead of retrying. Any number of passes may run at once.
+   */
   reconcile(
     functions: OnceFunction<never, unknown> | readonly OnceFunction<never, unknown>[],
     options: ReconcileOptions = {},

@@ -25,7 +25,7 @@ export class Refused extends HoldfastError {
   }
 }
 
-/** The key is held or closed. Try again later. */
+/** The key is held or closed. Try again later. Python's `KeyHeld` and `KeyClosed` are both this class. */
 export class NotAcquired extends Refused {}
 
 /** The key has a done record, which is in `problem.closed`. Do not repeat its work. */
@@ -104,7 +104,8 @@ export class Pending extends HoldfastError {
  * Return whether `error` means: deliver the message again; that is safe. Pause first, because the cause may last.
  *
  * It says nothing of what your own code did before the call that threw.
- * `LockLost` does not count, because it ends work that has begun.
+ * `LockLost` does not count, because it ends work that has begun. Nor do `AlreadyDone` and `InDoubt`.
+ * This stands for Python's `TryAgain`, and is a function because a JavaScript class has only one base.
  */
 export function isTryAgain(error: unknown): boolean {
   if (error instanceof AlreadyDone || error instanceof InDoubt) return false;

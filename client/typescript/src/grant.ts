@@ -58,7 +58,12 @@ export class Grant<Fence extends number | null = number> {
   /** Throw `LockLost` if the lock may be lost, or has been released. */
   readonly throwIfLost = (): void => this.#hold.throwIfLost();
 
-  /** Aborts with `LockLost` before the lease can end, and when the hold is released or found to be forced. */
+  /**
+   * Aborts with `LockLost` before the lease can end, and when the hold is released or found to be forced.
+   *
+   * `aborted` is true even before a blocked event loop continues. Since every release aborts the signal, it does not show a loss
+   * that only the refusal of the release reveals; the error of `throwIfLost` names that.
+   */
   get signal(): AbortSignal {
     return (this.#signal ??= this.#createSignal());
   }
@@ -119,7 +124,7 @@ export class Lock<Fence extends number | null = number> extends Grant<Fence> {
     return this.#release(options.failed ? "failed" : undefined);
   };
 
-  /** Release the lock, and throw `LockLost` if it may have been lost before. */
+  /** Release the lock, and throw `LockLost` if it may have been lost before. If the block has thrown too, JavaScript wraps both. */
   get [Symbol.asyncDispose](): () => Promise<void> {
     // `await using` reads this property at its declaration, which is the only sign that the lock belongs to a block.
     this.#hold.beginBlock?.();

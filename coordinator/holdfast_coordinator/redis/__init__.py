@@ -12,7 +12,8 @@
     databases.py        shared or separate database numbers
     signals.py          waiting for a lock with BLPOP; subscriptions.py does the same for SUBSCRIBE
 
-Every key is a lock in the same lock table that all other clients use.
+Every key is a lock in the same lock table that all other clients use. The keys have limits of their own, `redis_keys_max` and
+`redis_bytes_max`.
 
 Mistakes to avoid:
 * Raising `CommandError` for something that this port does not serve. A script can catch that error, and would silently continue

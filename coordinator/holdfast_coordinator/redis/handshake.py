@@ -1,6 +1,6 @@
 """Authentication and the setup commands (HELLO, AUTH, CLIENT, SELECT) of a Redis connection.
 
-Nothing here reads the lock table or does I/O.
+INFO, CLIENT, COMMAND, CONFIG GET and WAIT serve only what clients need to connect. Nothing here reads the lock table or does I/O.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ def has_prefix(name: str, prefixes: tuple[str, ...]) -> bool:
 
 
 def shorten_derived_key(name: str) -> str:
-    """Shorten an overlong Redisson helper key with a hash, so that a lock with a long name can still be released."""
+    """Shorten a Redisson helper key of over 492 bytes with a hash, so that a lock with a long name can still be released."""
     if not name.startswith(_DERIVED_KEY_PREFIXES):
         return name
     encoded = name.encode()

@@ -1,7 +1,8 @@
 """The commands for Lua scripts, and each node's cache of compiled scripts.
 
 SCRIPT LOAD stores a script in the lock table, so every node knows it. EVAL only caches it on one node: another node answers
-NOSCRIPT, like a restarted Redis, and the client sends the source.
+NOSCRIPT, like a restarted Redis, and the client sends the source. The same happens to a loaded script that the
+table has dropped for newer ones, unless the node has cached it.
 """
 
 from __future__ import annotations

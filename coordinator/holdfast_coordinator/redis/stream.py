@@ -4,7 +4,7 @@ Requests take effect in order; consecutive ones on keys are started together, so
 more than `READ_BYTES` are buffered behind them, and no request starts while the write buffer is full, so a client that never
 reads cannot exhaust the node's memory. A failed request leaves the connection open; malformed input and timeouts close it.
 
-A connection has no task.
+An idle connection stays open, unless TCP's keepalive finds that its client has vanished. A connection has no task.
 """
 
 from __future__ import annotations

@@ -15,11 +15,16 @@ if TYPE_CHECKING:
     from holdfast_coordinator.redis.view import KeyspaceView, WatchedKey
 
 COMMANDS_MAX: Final = 1_024
+"""Maximum commands of one transaction."""
+
 QUEUED_BYTES_MAX: Final = 1024 * 1024
+"""Maximum total size of the commands of one transaction."""
+
 BYTES_PER_ARGUMENT: Final = 48
 """The memory of an argument besides its content."""
 
 WATCHED_KEYS_MAX: Final = 256
+"""Maximum keys that one connection watches."""
 
 _QUEUED: Final = StatusReply("QUEUED")
 

@@ -41,7 +41,10 @@ FOREIGN_LOCK_VALUE: Final = b"(held by a Holdfast client)"
 """The value shown for a lock that was not acquired through the Redis port; presenting it grants no access."""
 
 WORK_MAX: Final = 120_000
-"""The work that one request may do, in units of one key examined by a listing. It bounds the pause of the event loop."""
+"""The work that one request may do, in units of one key examined by a listing. It bounds the pause of the event loop.
+
+It is enough to read about 2,000 keys, or 7 MiB of values.
+"""
 
 WORK_PER_ACCESS: Final = 10
 WORK_PER_NEW_KEY: Final = 40

@@ -98,7 +98,9 @@ def lock(
     Put `sudo` or `su` before `holdfast`, not into COMMAND. Work that they start may leave the group, or belong to a user
     whom this process may not signal. Such work is not stopped, and can run beside the next holder.
 
-    COMMAND receives the caller's environment, and these variables:
+    If a script must tell COMMAND's exit codes from those below, COMMAND should avoid them.
+
+    COMMAND receives the caller's environment, without an outer command's HOLDFAST_FENCE, and these variables:
 
     \b
       HOLDFAST_LOCK      the key

@@ -46,6 +46,7 @@ def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool
 
     A file or a pipe gets one row for each key, with its oldest holder and without HELD or the note. If a key has further
     holders, OWNER ends with their number, as in worker-1(+2).
+    --json has the note and the holder's age.
     """
     page = call_client_or_exit(
         endpoints, lambda client: client.list_locks(prefix, limit=limit, after=after)

@@ -92,7 +92,8 @@ class _KeyRequest:
     "--from",
     "file",
     type=INPUT_FILE,
-    help="Apply the decisions in a list from `holdfast closed --xlsx` or `--csv`, instead of resolving KEY.",
+    help="Apply the decisions in a list from `holdfast closed --xlsx` or `--csv`, instead of resolving KEY. "
+    "A CSV file may be separated by commas, semicolons, tabs or |, and may have titles above its header.",
 )
 @click.option(
     "--text",

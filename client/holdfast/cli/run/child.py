@@ -7,8 +7,9 @@ a warning.
 
 The child starts as under `flock`: it has the caller's working directory, umask, limits, file descriptors, and blocked and ignored
 signals, so `nohup` works. The exceptions are the forwarded SIGINT, SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2, and SIGPIPE and SIGXFSZ,
-which start with their default actions. To ignore one, run `sh -c 'trap "" PIPE; exec PROGRAM'`. SIGUSR1 and SIGUSR2 go only to the
-child's own group.
+which start with their default actions. So Ctrl-C also reaches a command that a script has started with `&`. The caller's setting of
+the last two, such as systemd's ignored SIGPIPE, is lost when Python starts. To ignore one, run
+`sh -c 'trap "" PIPE; exec PROGRAM'`. SIGUSR1 and SIGUSR2 go only to the child's own group.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Recovers the environment that the caller gave to `holdfast`, for the user's programs that a command starts.
 
+These include the commands of `once --recover` and `backup --pipe`, which get none of the caller's descriptors above standard error.
+
 Python changes one variable before any of our code runs (PEP 538):
 
     time 0  cron starts `holdfast` without LANG, so the locale is C

@@ -15,6 +15,8 @@ SIGTERM from this process, or if this command is nested in another one, whose si
 
 The alternative, PR_SET_PDEATHSIG, works only on Linux, knows no deadline, and misses grandchildren. A process that starts a
 session, as daemons do, is not covered (`descendants.py`). Nor is a process of another user, which only root may signal.
+`su -c` starts a session, and so does `sudo` when it uses a terminal of its own. A setuid program that changes its real user is
+another user's process.
 """
 
 from __future__ import annotations

@@ -21,7 +21,9 @@ For `holdfast lock K -- pg_dump | less`:
   shell, as under `ssh -t`, its read fails.
 * Outside Linux, any redirection of standard input or output counts as a neighbour, and a background process cannot prompt after
   the child has exited.
-* Ctrl-Z does not suspend the child, which would block every waiter while its lease is renewed.
+* Ctrl-Z does not suspend the child, which would block every waiter while its lease is renewed. A script that runs the command in
+  a pipeline may be suspended, and continues after `fg`.
+* A child that prompts in the background waits for `fg` with the lock held, although the shell lists the job as running.
 """
 
 from __future__ import annotations

@@ -75,9 +75,14 @@ export interface PaymentOptions<
   /**
    * Looks the payment up before every request. Returns null if the payment has not been made, and `UNKNOWN` if a request may have
    * gone out and its fate cannot be told. With `find: null`, nothing is sent again, and a person settles each doubt.
+   *
+   * `undefined` throws `TypeError`, because it may be a forgotten `return`.
    */
   find: ((args: Args, attempt: Attempt) => Finding | Promise<Finding>) | null;
-  /** Commits an outcome to your books, before it returns or its promise resolves. It can get the same outcome again, so it must be idempotent. */
+  /**
+   * Commits an outcome to your books, before it returns or its promise resolves. It can get the same outcome again, so it must be
+   * idempotent. If it returns unfinished work, such as a generator or an array of promises, the call throws and the key stays open.
+   */
   book: (args: Args, outcome: Decision, attempt: Attempt) => unknown;
   /** How long after the first request a lost one is sent again. It must be shorter than the provider keeps idempotency keys, and at most 7 days; 0 if it has none. */
   resendForMs: number;

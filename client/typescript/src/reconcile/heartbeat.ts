@@ -4,22 +4,7 @@
 // cluster's clock. The date only names the session, so that all reconcilers of a template share one each day.
 // While a handler falls behind, a second session with a short lease reports its backlog in the same way.
 //
-// All clients write the same forms. A heartbeat's owner is `holdfast reconcile: ` and the template, with `{}` for each
-// placeholder. An overlong owner is cut to 256 bytes, of which the last two are `{}`. The lease is a day. If the cluster refuses
-// that, it is an hour or else a minute, also for the id. The session is never closed, and a failed heartbeat ends no pass.
-//
-// A backlog report has a lease of a minute. Readers use the youngest report of a template, and ignore further words. Its owner is:
-//
-//     holdfast backlog: ID CAUSE KEYS WAIT_SECONDS LOOKUP_MS CONCURRENCY RATE
-//
-//     ID                 the first 16 hexadecimal digits of the SHA-256 of the heartbeat's owner
-//     CAUSE              `failing` if lookups are paused and have had no answer for a minute; the last four words are then 0.
-//                        `slow` if the previous backlog has outlasted the last minute, WAIT_SECONDS exceeds 60, and the *need*
-//                        exceeds the present pace. The need is the rate that keeps up with new keys and clears the backlog in time
-//     KEYS               the due keys, without those whose last lookup decided nothing; a decimal integer, like the following words
-//     WAIT_SECONDS       the time that these keys take at the pace of the last minute
-//     LOOKUP_MS          the mean time of a lookup
-//     CONCURRENCY, RATE  the options that meet 1.25 times the need of all templates, or 0 for an option that already does
+// docs/reference/once-protocol.md specifies both sessions. Unlike Python, this client tries no shorter lease if a day is refused.
 
 import { createHash } from "node:crypto";
 import { now } from "../connection/clock.js";

@@ -10,6 +10,7 @@ from holdfast_coordinator.redis.errors import CommandError
 INTEGER_MAX: Final = 2**63 - 1
 
 DATABASE_MAX: Final = 2**31 - 1
+"""The highest database number that SELECT accepts."""
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 

@@ -49,7 +49,7 @@ def check_lock_owner(view: KeyspaceView, arguments: list[bytes]) -> Reply:
 
 
 def publish_release(view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    """Handle PUBLISH, which is allowed only for Redisson's unlock messages. Subscribers are notified once the lock is free."""
+    """Handle PUBLISH, which serves only Redisson's unlock messages, and returns 0. Subscribers are woken once the lock is free."""
     locks = list_channel_locks(arguments[0])
     if not locks:
         raise RequestRefused(

@@ -131,7 +131,7 @@ def set_many(view: KeyspaceView, arguments: list[bytes], *, only_if_free: bool) 
 
 
 def increment_counter(view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    """Handle INCR or INCRBY, which keep the key's TTL."""
+    """Handle INCR or INCRBY, which keep the key's TTL. Increments of one key share a commit only within a request or pipeline."""
     name, *words = arguments
     increment = parse_integer(words[0]) if words else 1
     value, lock = read_string(view, name), find_stored_key(view, name)
