@@ -4,7 +4,7 @@
 // cluster's clock. The date only names the session, so that all reconcilers of a template share one each day.
 // While a handler falls behind, a second session with a short lease reports its backlog in the same way.
 //
-// docs/reference/once-protocol.md specifies both sessions. Unlike Python, this client tries no shorter lease if a day is refused.
+// docs/reference/once-protocol.md specifies both sessions.
 
 import { createHash } from "node:crypto";
 import { now } from "../connection/clock.js";
@@ -16,6 +16,8 @@ import { DAY_MS, isSessionGone, type Problem } from "../wire.js";
 const OWNER_BYTES_MAX = 256;
 /** A restore may end a session early, and the id of an ended session is refused. */
 const SESSION_IDS_MAX = 4;
+/** The shorter leases are for a cluster with a lower `ttl_ms_max`. */
+const HEARTBEAT_TTLS_MS = [DAY_MS, 3_600_000, 60_000];
 const REPEAT_MS = 30_000;
 const BACKLOG_TTL_MS = 2 * REPEAT_MS;
 
@@ -33,10 +35,10 @@ export function createHeartbeatWriter(
     try {
       for (const { definition, backlog } of handlers) {
         const owner = buildOwner(definition.key);
-        await renewOrOpen(transport, owner, DAY_MS);
+        await writeSession(transport, owner, HEARTBEAT_TTLS_MS);
         const id = createHash("sha256").update(owner).digest("hex").slice(0, 16);
         if (backlog)
-          await renewOrOpen(transport, `holdfast backlog: ${id} ${backlog}`, BACKLOG_TTL_MS);
+          await writeSession(transport, `holdfast backlog: ${id} ${backlog}`, [BACKLOG_TTL_MS]);
       }
       failingTransports.delete(transport);
     } catch (error) {
@@ -56,7 +58,22 @@ function buildOwner(template: Template): string {
   return `${owner.toString("utf8", 0, OWNER_BYTES_MAX - 2).replace(/[{\uFFFD]$/, "")}{}`;
 }
 
-async function renewOrOpen(transport: Transport, owner: string, ttlMs: number): Promise<void> {
+/** Renew or open a session with the first of `ttlsMs` that the cluster allows. */
+async function writeSession(transport: Transport, owner: string, ttlsMs: number[]): Promise<void> {
+  let problem: Problem | undefined;
+  for (const ttlMs of ttlsMs) {
+    problem = await renewOrOpen(transport, owner, ttlMs);
+    if (problem?.field !== "ttl_ms") break;
+  }
+  if (problem) throw errorFromProblem(problem, "its session was refused");
+}
+
+/** Return the last refusal, or undefined if the session is open. */
+async function renewOrOpen(
+  transport: Transport,
+  owner: string,
+  ttlMs: number,
+): Promise<Problem | undefined> {
   let problem: Problem | undefined;
   for (let number = 0; number < SESSION_IDS_MAX; number++) {
     const name = `${owner} ${ttlMs} ${Math.floor(Date.now() / ttlMs)} ${number}`;
@@ -66,5 +83,5 @@ async function renewOrOpen(transport: Transport, owner: string, ttlMs: number): 
       ({ problem } = await transport.post("sessions", () => ({ session, ttl_ms: ttlMs, owner })));
     if (!isSessionGone(problem)) break;
   }
-  if (problem) throw errorFromProblem(problem, "its session was refused");
+  return problem;
 }
