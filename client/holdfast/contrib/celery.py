@@ -579,7 +579,7 @@ class OnceTask(_LockingTask):
     The rules are those of `Client.once`, without its options `progress_within`, `context`, `on_at_risk` and `on_lost`; `lock` names
     further keys. Other base classes may come before or after this one. Their `__call__` runs inside the attempt, so the result is
     stored only after they have returned. `Client.settle` and `Client.reconcile` accept the task itself, and run `once_recover`
-    inside those `__call__` methods too.
+    inside those `__call__` methods too. `acks_late` and `reject_on_worker_lost` are on by default.
 
     A task that starts and does not return leaves its key in doubt, unless its exception is listed in `once_final` or
     `once_no_effect`. That includes `self.retry()` without a listed `exc`, `self.replace()`, both time limits, and an error of

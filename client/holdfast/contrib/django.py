@@ -74,6 +74,10 @@ def get_client() -> holdfast.Client:
             self.enterContext(override_settings(HOLDFAST_ADDRESS=f"memory://{uuid4()}", HOLDFAST_OPTIONS={}))
             self.addCleanup(get_client().close)
 
+    That also clears `HOLDFAST_OPTIONS`, whose credentials belong to the real store. Without such a store, a finished key stays done
+    in later tests, and with `--keepdb` or `--reuse-db` in the next run. The runner creates no test database if no selected test
+    needs one, so a test that passes in the whole suite can be refused when it runs alone.
+
     Returns:
         The same client for every call. It connects again after `close`, and a `with` block does not close it.
     """

@@ -9,6 +9,12 @@ raises the floor to it, or raises `Stale`. A lock alone cannot protect a resourc
 
 Only the resource sees both writes. It must compare their fences, in the same transaction as the write.
 
+A database's guard works at any isolation level, and sets no timeout on your connections. So a frozen transaction blocks its keys,
+for the trigger too, until the server rolls it back and closes its connection. By default PostgreSQL never does, and MySQL and
+MariaDB do after a `wait_timeout` of 8 hours. Set a limit for the workers' role or sessions: `SET transaction_timeout = '10s'` on
+PostgreSQL 17 and later, or `SET SESSION wait_timeout = 10` on MySQL. While the server sends a large result, the limit is
+PostgreSQL's `tcp_user_timeout`, over TCP on Linux, or MySQL's and MariaDB's `net_write_timeout`, by default 60 seconds.
+
 This module has an in-memory guard, for tests and for a resource in one process. The submodules are:
 
     sql.py          the guard for SQLAlchemy

@@ -109,7 +109,7 @@ class Cluster:
         on_at_risk: Callable[[Grant, float], object] | None = None,
         on_lost: Callable[[Grant], object] | None = None,
     ) -> Client:
-        """Create a blocking client. A call that waits needs another thread to advance the time.
+        """Create a blocking client. Run a call that waits in another thread, and repeat `advance_sync(1)` until it returns.
 
         Args:
             ttl: The lease in seconds, after which a crashed client's locks are freed.

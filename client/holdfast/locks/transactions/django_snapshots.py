@@ -1,6 +1,7 @@
 """Reports the statements of Django's connections to MySQL and MariaDB to `snapshot_watch.py`, if their level may keep a snapshot.
 
-Django sets READ COMMITTED unless the option `isolation_level` says otherwise, and such a connection gets no wrapper.
+Django sets READ COMMITTED unless the option `isolation_level` says otherwise, and such a connection gets no wrapper. One
+whose option is `"repeatable read"` or None is checked.
 """
 
 from __future__ import annotations

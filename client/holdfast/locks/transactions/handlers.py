@@ -10,6 +10,8 @@ The result is stored when each transaction that was open at the handler's return
 * A call that has written keeps its keys until the transaction ends even if it has no result, because the caller may still commit.
 * The same call is made again before the commit: in that transaction it returns the first result, and a call that needs a key of its
   option `lock` shares that key. In another transaction of the same thread or task it raises `NotAcquired`.
+* A payment's `book` leaves a write in a session that `transaction` does not name: the call raises `TypeError`, because the
+  reconciler has no caller that would commit. If a statement that counts as a write has in fact only read, commit after it.
 * The client closes before the commit: the result is still stored at the commit.
 * `reconcile` commits the named session after each key, or rolls it back if the lookup fails. It does the same with a session in
   which only the lookup of a `once` handler has written, and opens no Django transaction. If `transaction` names a parameter, it

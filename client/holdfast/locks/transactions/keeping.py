@@ -36,7 +36,8 @@ The keys belong to the transaction. What happens to a further request for them d
 
 Under pytest, the limit of 30 s for `wait=None` also applies to a wait for a key that a transaction of the same client keeps.
 
-`transaction=True` is refused if Django is not configured, or the only open transaction is that of a SQLAlchemy argument.
+`transaction=True` is refused if Django is not configured, or the only open transaction is that of a SQLAlchemy argument. It covers
+every database alias, as a handler does. The asynchronous client takes the asynchronous forms of a session or a connection.
 """
 
 from __future__ import annotations

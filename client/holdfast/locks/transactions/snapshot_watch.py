@@ -1,10 +1,12 @@
 """Follows the snapshots of a connection to MySQL or MariaDB, and refuses a read under a lock from an old one.
 
 `acquiring/snapshots.py` has the rule. Only these databases keep one snapshot for a transaction by default, and MySQL lets such a
-transaction overwrite a newer row. At the same level, PostgreSQL refuses that write by itself.
+transaction overwrite a newer row. At the same level, PostgreSQL refuses that write by itself. Any query or write takes the snapshot
+there.
 
-A block that reads nothing, or only with `FOR UPDATE` or `FOR SHARE`, is not refused. A handler is refused before any of its
-functions runs, and its key stays as it was.
+A block that reads nothing, or only with `FOR UPDATE` or `FOR SHARE`, is not refused. `FOR UPDATE` reads the newest row on MySQL,
+but on PostgreSQL, and on MariaDB with `innodb_snapshot_isolation`, it fails if the row has changed since the snapshot. A handler is
+refused before any of its functions runs, and its key stays as it was.
 """
 
 from __future__ import annotations

@@ -69,7 +69,8 @@ def check_handler(
 ) -> None:
     """Test a `payment` or `once` handler with crashes, timeouts, late requests, duplicates, and expired or lost records.
 
-    These rules must hold:
+    The check kills the worker before and after each of your functions and each call to `provider` or `books`. A duplicate, `settle`
+    or `reconcile` then continues the payment after simulated minutes, hours or days. These rules must hold:
 
     * Money moves at most once, and is booked at most once. It has moved after a success, and has not after a decline.
     * The books equal the charges whenever Holdfast reports the payment as finished.

@@ -11,7 +11,8 @@ rollback only beforehand, so one that the caller owns needs other signs:
     a failure of either by a poll, as after the loss of a connection
 
 A commit is refused if one of its locks is known to be lost. SQLAlchemy then forgets the transaction without a ROLLBACK, and the
-pool's next user would commit its rows. So the driver's connection is rolled back first.
+pool's next user would commit its rows. So the driver's connection is rolled back first. The application must still roll its
+session back or close it, as after any failed commit.
 
 A poll releases the keys about 0.2 s after the end, and stores a result about 0.1 s after the commit. The second phase of a
 two-phase commit is not refused for a lost lock.

@@ -8,6 +8,7 @@ SQLAlchemy calls the listeners of an event by iterating over a list that must no
 
 No caller can be waiting inside an empty list. Each event has one list for the class and one for each object, so a listener goes to
 a list that is still empty. SQLAlchemy offers no safe way to add to any other, which therefore is only the last resort.
+Before 2.0.38, it refuses the listeners of an engine from `execution_options()` with `InvalidRequestError`.
 
 If the application listens on a class or a `sessionmaker`, Holdfast listens on each session or engine, and the other way round. In
 two cases no empty list is left, and a running listener can fail:

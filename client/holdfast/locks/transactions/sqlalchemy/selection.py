@@ -6,6 +6,8 @@ The session that is current when a call begins need not be the one that gets its
     time 1  the handler calls `remove()`, or runs a Celery task with `apply()`, whose `task_postrun` does
     time 2  the handler adds its row, for which the scoped session makes session 2
     time 3  the handler returns. Session 1 is closed, but the key must wait for the commit of session 2
+
+Name the scoped session itself. With a function, the new session is missed if another thread or task has begun its transaction.
 """
 
 from __future__ import annotations
