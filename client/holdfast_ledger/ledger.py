@@ -171,12 +171,13 @@ class Ledger:
 
         Args:
             key: A grant; or the locked key or keys, together with `fence`.
-            payment: The id of the payment.
+            payment: The id of the payment. Like every id, it is text or a UUID, so pass an integer as `str(order.id)`.
             customer: The id of the customer.
             amount: The amount in minor units, such as cents.
             currency: Three capital letters.
             fence: The fence of `key`. Omit it with a grant.
-            capture_id: The id of this capture, the same in every delivery. A payment can have one capture without an id.
+            capture_id: The id of this capture, the same in every delivery, such as the id of a shipment. A payment can have one
+                capture without an id.
             reference: The provider's id of this capture, unique among the ledger's captures.
             exist_ok: Return an equal earlier booking, even a reversed one, instead of raising `Duplicate`. Customer, amount and
                 currency must match, and the reference if both have one. A booking that has no reference adopts this one.

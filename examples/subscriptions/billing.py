@@ -1,4 +1,7 @@
-"""Bill monthly subscriptions. Run this every hour, on any number of schedulers."""
+"""Bill monthly subscriptions. Run this every hour, on any number of schedulers.
+
+If two of them find the same open row, one charges it, while the other waits for the key and gets the stored outcome.
+"""
 
 import logging
 import sqlite3

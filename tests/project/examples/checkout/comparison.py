@@ -57,6 +57,7 @@ RESULTS = {
     # "correct" means that the webhook, the sweep and the reconciler bring the books into agreement with the provider. The designs
     # tie because each webhook makes a new lookup, and `book` never returns to an earlier state. In the one other row, the
     # reconciler keeps looking up a payment whose answer has changed; the other designs could do so with a flag for the sweep.
+    # All three need the recheck anyway.
     "Late outcomes and reversals": {
         "a debit succeeds later; webhook lost": ["correct", "correct", "correct"],
         "a debit fails later; webhook lost": ["correct", "correct", "correct"],
@@ -83,8 +84,9 @@ RESULTS = {
             "correct",
         ],
     },
-    # Each row says before what the backup was taken, with `pg_dump`. Holdfast notices this restore. Without a lookup, it then
-    # refuses every payment that has no record, until an operator ends the verification period.
+    # Each row says before what the backup was taken, with `pg_dump`. Holdfast notices this restore, and pauses its grants.
+    # Without a lookup, it then refuses every payment that has no record, even a new one, until an operator ends the verification
+    # period.
     "A restore of the only database": {
         "the charge; the provider has forgotten the key": ["correct", "correct", "correct"],
         "the charge; neither keys nor lookup": [
@@ -95,9 +97,10 @@ RESULTS = {
         "the reversal of a refund": ["after the recheck", "after the recheck", "after the recheck"],
         "the order; the customer orders again": ["charged twice", "charged twice", "charged twice"],
     },
-    # The sent marks and Holdfast's records are in a second database, on SQLite, which is not restored. Holdfast's record says that
-    # the payment is booked, so only the recheck books it again; that takes four of the counted lines. A handler with `find=None`
-    # cannot be settled, so the recheck calls the handler itself, which sends a transfer of which Holdfast has no record.
+    # The sent marks and Holdfast's records are in a second database, on SQLite, which is not restored. A cluster would keep its
+    # records too, and the held lock has none. Holdfast's record says that the payment is booked, so only the recheck books it
+    # again; that takes four of the counted lines. A handler with `find=None` cannot be settled, so the recheck calls the handler
+    # itself. That sends a transfer of which Holdfast has no record, unless the store has noticed a restore.
     "A restore that spares the records": {
         "the charge; the provider has forgotten the key": [
             "correct",
