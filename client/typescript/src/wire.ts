@@ -150,6 +150,11 @@ export function isKeyBusy(problem: Problem | undefined): problem is Problem {
   return ["held", "wait_timeout"].includes(problem?.code ?? "") || problem?.closed?.by === "delay";
 }
 
+/** Return whether the retry of an acquire was refused for a result that the key no longer has. */
+export function isResultGone(problem: Problem): boolean {
+  return ["already_done", "declined"].includes(problem.code) && problem.closed === undefined;
+}
+
 export function isHoldGone(problem: Problem | undefined): boolean {
   return problem?.code === "not_held" || isSessionGone(problem);
 }

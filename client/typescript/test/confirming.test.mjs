@@ -160,3 +160,18 @@ test("a pass of the reconciler reports a seal although no key is open", async (t
   await assert.rejects(hf.reconcile([handler]), Sealed);
   await hf.close();
 });
+
+for (const code of ["already_done", "declined"]) {
+  test(`a retry that gets ${code} for a result that is gone makes a new request`, async (t) => {
+    const refusals = [problem(409, code)];
+    const acquire = (body) => refusals.pop() ?? HEALTHY["locks/acquire"](body);
+    const node = await startNode(t, { "locks/acquire": acquire });
+    const hf = connect(node.url);
+    assert.equal(await hf.once("k", () => "sent")({}), "sent");
+    assert.deepEqual(
+      node.received("locks/acquire").map((each) => each.request_id),
+      [1, 2],
+    );
+    await hf.close();
+  });
+}

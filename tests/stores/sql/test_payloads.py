@@ -321,7 +321,7 @@ def test_repeated_refusal_reads_its_result_from_the_record_and_stays_a_refusal_w
         assert "paid" not in str(stored)
 
         database.transact(endings.resolve_closed_key, "k", token, None, False, None)
-        assert ask(2).code is Code.WAIT_TIMEOUT
+        assert (ask(2).code, ask(2).extra) == (Code.ALREADY_DONE, {})
         other = DoneResult("paid again", 60_000)
         database.transact(endings.complete_hold, SESSION, ask(3).token, other, None)
-        assert ask(2).code is Code.WAIT_TIMEOUT
+        assert (ask(2).code, ask(2).extra) == (Code.ALREADY_DONE, {})

@@ -11,7 +11,7 @@ bring two locks. The event loop and a blocking caller's thread take a request th
 
     a `GrantResponse`    the store has granted the lock
     a `Response`         the store has refused it, and that covers every try
-    `Lapse.LAPSED`       the session has ended first
+    `Lapse.LAPSED`       the session has ended first, or the refusal is outdated
     `Unreachable`        no try can have acted
     `UnknownOutcome`     a try may have acted; `withdraw` then cancels the request in the background
 
@@ -37,6 +37,7 @@ from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.locks.options import DEFAULTS
 from holdfast.locks.sessions.hold import ClientHold
 from holdfast.protocol import bodies
+from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.key_twins import TwinnedKeys
 from holdfast.protocol.key_validation import describe_keys
 from holdfast.results.granted import GrantResponse, parse_grant_body
@@ -87,7 +88,10 @@ NO_WAIT: Final = WaitEnds(at_store=NOT_WAITING, of_caller=NOT_WAITING)
 
 
 class Lapse(Enum):
-    """The outcome of a request whose session or client has ended before the caller had the lock. It says nothing about the keys."""
+    """The outcome of a request that says nothing about the keys, so that only a new request can tell.
+
+    Its session or client has ended before the caller had the lock, or its refusal is outdated.
+    """
 
     LAPSED = auto()
 
@@ -223,7 +227,7 @@ class AcquireRequest(msgspec.Struct, eq=False):
         self.hold.refuse()
         is_withdrawn = self.hold.state != "refused"  # the refusal may then be the cancel's effect
         self.session.end_if_cluster_ended_it(response)
-        return Lapse.LAPSED if is_withdrawn else response
+        return Lapse.LAPSED if is_withdrawn or _is_outdated(response) else response
 
     # -- the two forms of the request
 
@@ -269,6 +273,16 @@ def _may_miss_other_tries(final: FinalResponse, first: FirstTry | None) -> bool:
     """
     is_late_and_repeated = isinstance(first, PendingCall) and final.may_have_acted
     return is_late_and_repeated and final.response.code in wire.DONE_CODES
+
+
+def _is_outdated(refusal: Response) -> bool:
+    """Return whether `refusal` is for a result that the key no longer has.
+
+    time 0  the store refuses a request because its key is done, and the response is lost
+    time 1  an operator resolves the key, or its result expires
+    time 2  the retry must be refused like the first try, but the store has no record to send with it
+    """
+    return refusal.code in wire.DONE_CODES and decode_problem(refusal.body).closed is None
 
 
 def _decode_grant(response: Response) -> GrantResponse:

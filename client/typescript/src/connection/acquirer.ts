@@ -26,7 +26,7 @@ import type { Transport } from "./transport.js";
 /**
  * An ask gives up once its wait is over and it has had more lapses than this.
  *
- * A *lapse* is a request whose session or grant has ended too early (`LAPSED`), or a session whose lease is over before its use.
+ * A *lapse* is a request that says nothing about its keys (`LAPSED`), or a session whose lease is over before its use.
  */
 const LAPSES_MAX = 3;
 /** After a session that has ended before its opening was answered, an ask pauses this long for each of its earlier lapses. */

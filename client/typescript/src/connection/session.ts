@@ -37,7 +37,7 @@ const IDLE_MS_MAX = 10_000;
 /** The cluster stores 10,000 outcomes of a session, and frees none that follow a waiting acquire. */
 const UNFINISHED_IDS_MAX = 1_000;
 
-/** The result of an acquire whose session, or whose grant, has ended before the caller could get the lock. It may be repeated. */
+/** The result of an acquire whose session or grant has ended too early, or whose refusal is outdated. It may be repeated. */
 export const LAPSED = Symbol("lapsed");
 
 export class Session implements HoldSession {
@@ -107,8 +107,8 @@ export class Session implements HoldSession {
     if (problem) {
       if (wire.isSessionGone(problem)) this.lease.end("the cluster has ended the session");
       await this.windDownIfIdle();
-      // "Gone" says that the session or the grant has ended, not that the keys are refused. A new request may get them.
-      return wire.isHoldGone(problem) ? LAPSED : { problem };
+      // "Gone" says that the session, the grant or the result has ended, not that the keys are refused. A new request may get them.
+      return wire.isHoldGone(problem) || wire.isResultGone(problem) ? LAPSED : { problem };
     }
 
     grant.keys = [...call.keys];

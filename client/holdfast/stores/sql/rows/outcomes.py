@@ -282,13 +282,14 @@ def encode_refusal(refusal: Refusal) -> str:
 
 
 def _decode_refusal(connection: Connection, text: str) -> Refusal:
-    """Decode a stored refusal, with the result of its done key. If that result has gone since, the caller has to ask anew."""
+    """Decode a stored refusal, with the result of its done key. If that result has gone since, it has no `closed`."""
     kept = json.loads(text)
     closed = kept.get("closed")
     if closed and closed["by"] in ("done", "declined") and closed["result"] is None:
         record = once_rows.read_records(connection, [closed["key"]]).get(closed["key"])
         done = None if record is None else record.closure
         if done is None or done.result is None or done.token != closed["token"]:
-            return base.wait_timeout_refusal("refused for a result that the key no longer has")
+            detail = f"{kept['detail']}, but the key no longer has that result; send a new request"
+            return Refusal(Code(kept["code"]), detail)
         closed["result"] = done.result
     return Refusal(Code(kept.pop("code")), kept.pop("detail"), **kept)
