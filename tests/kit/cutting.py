@@ -28,10 +28,6 @@ CUTS_AT_ONCE: Final = 8
 TRIES_MAX: Final = 10
 VICTIM_SECONDS_MAX: Final = 150.0
 """On an overloaded machine, a victim can use up the wait and the timeout of several calls before it reaches its point or fails."""
-IGNORE_ABANDONED_CONNECTIONS: Final = pytest.mark.filterwarnings(
-    "ignore:.*was deleted while still open:ResourceWarning"
-)
-"""A lost connection makes a victim replace its pool. SQLAlchemy leaves the connections that are in use then to the collector."""
 
 
 def read_postgres_message(stream):
@@ -176,7 +172,7 @@ def cut_at_every_point(target, run_victim, run_successor, *, at_once=CUTS_AT_ONC
             ]
         cuts = sum(each.result() for each in runs)
         if cuts < at_once:
-            gc.collect()  # within the test, which has `IGNORE_ABANDONED_CONNECTIONS`
+            gc.collect()  # so that a leaked connection fails this test
             return first + cuts
     raise AssertionError(f"the victim has more than {POINTS_MAX} points")
 

@@ -7,14 +7,11 @@ from sqlalchemy import create_engine, text
 
 from holdfast_ledger import Ledger
 from kit.cutting import (
-    IGNORE_ABANDONED_CONNECTIONS,
     POSTGRES_ROUTES,
     ROUTES,
     cut_at_every_point,
     open_route,
 )
-
-pytestmark = IGNORE_ABANDONED_CONNECTIONS
 
 VICTIM_WAIT_MS = 1_000
 PATIENCE_MS = 25_000

@@ -20,20 +20,17 @@ from holdfast.stores.sql.mysql import dialect as mysql_dialect
 from holdfast.stores.sql.postgresql import dialect as postgres_dialect
 from holdfast.stores.sql.postgresql import listener
 from holdfast.stores.sql.runner import database
-from kit.cutting import IGNORE_ABANDONED_CONNECTIONS
 from kit.mysql import to_sqlalchemy_url
 from kit.proxy import Proxy
 from kit.waiting import until
-
-pytestmark = IGNORE_ABANDONED_CONNECTIONS
 
 STORES = ("postgres", "mysql")
 CASES_AT_ONCE = 12
 
 
 @pytest.fixture(autouse=True)
-def collect_abandoned_connections():
-    """Collect the connections of replaced pools while their warning is ignored, and not during another module's test."""
+def collect_leaked_connections():
+    """Make a leaked connection fail its own test, and not one of another module."""
     yield
     gc.collect()
 

@@ -18,7 +18,6 @@ from holdfast.stores.sql.rows import key_rows
 from holdfast.stores.sql.runner.database import Database
 from holdfast.table.portable import PortableDoubt, PortableRecord
 from kit.cutting import (
-    IGNORE_ABANDONED_CONNECTIONS,
     POSTGRES_ROUTES,
     ROUTES,
     cut_at_every_point,
@@ -26,8 +25,6 @@ from kit.cutting import (
 )
 from kit.waiting import block_until
 from stores.sql import sweeps
-
-pytestmark = IGNORE_ABANDONED_CONNECTIONS
 
 TTL = 1.0
 PATIENCE = 25.0

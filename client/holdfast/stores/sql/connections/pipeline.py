@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from sqlalchemy import event
 
+from holdfast.stores.sql.connections.engines import ENFORCER_OPTION
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
@@ -122,6 +124,7 @@ def enable_pipelines(
     engine: Engine, enforcer: DeadlineEnforcer, create: Callable[..., Pipeline | None]
 ) -> None:
     """Give each connection of `engine` a pipeline from `create`, if any. Call this after adding the hooks for its setup."""
+    engine.update_execution_options(**{ENFORCER_OPTION: enforcer})
 
     @event.listens_for(engine, "connect")
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from sqlalchemy.exc import DBAPIError
 
+from holdfast.stores.sql.connections.engines import ENFORCER_OPTION
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
@@ -145,17 +147,20 @@ def find_row_maker(columns: tuple[tuple[Any, ...], ...]) -> Callable[[Sequence[A
     return functools.partial(tuple.__new__, row_type)
 
 
-def discard_pool(connection: Connection, cause: Exception | None) -> None:
-    """Close a broken connection, and the idle ones of its pool, which are probably broken too."""
+def discard_connections(connection: Connection, cause: Exception | None) -> None:
+    """Close a broken connection, and the idle ones of its pool, which are probably broken too.
+
+    `Engine.dispose` would replace the pool. Nobody would then count or close the connections that are in use.
+    """
     connection.invalidate(cause)
-    connection.engine.dispose()
+    connection.engine.get_execution_options()[ENFORCER_OPTION].close_idle_connections()
 
 
 def wrap_error(connection: Connection, cause: Exception, *, is_disconnect: bool) -> DBAPIError:
-    """Wrap a driver error in SQLAlchemy's `DBAPIError`. After a disconnect, also discard the connection and its whole pool."""
+    """Wrap a driver error in SQLAlchemy's `DBAPIError`. After a disconnect, also discard the connection and all idle ones."""
     driver = connection.dialect.loaded_dbapi
     if is_disconnect:
-        discard_pool(connection, cause)
+        discard_connections(connection, cause)
     if not isinstance(cause, driver.Error):
         cause = driver.OperationalError(str(cause))
     return cast(

@@ -44,7 +44,7 @@ from holdfast.stores.sql.connections.prebuilt import (
     Compiled,
     QueuedStatement,
     bind_values,
-    discard_pool,
+    discard_connections,
     find_row_maker,
     wrap_error,
 )
@@ -408,11 +408,11 @@ class LibpqPipeline:
     def finish_abandoned(self, connection: Connection, *, may_wait: bool) -> None:
         """Make the connection ready again after `run_unattended`, or invalidate it."""
         if self._pgconn.status != _CONNECTED:
-            discard_pool(connection, None)
+            discard_connections(connection, None)
         elif self._is_response_late and may_wait:
             self._drop_late_response(connection)
         elif not self.is_ready:
-            connection.invalidate()  # the server is not at fault, so the pool stays
+            connection.invalidate()  # the server is not at fault, so the other connections stay
 
     def _drop_late_response(self, connection: Connection) -> None:
         self._is_response_late = False
@@ -424,7 +424,7 @@ class LibpqPipeline:
                     self._receive_all([])
         except (psycopg.OperationalError, OSError) as lost:
             log.debug("a connection was lost before its late response: %s", lost)
-            discard_pool(connection, lost)
+            discard_connections(connection, lost)
 
     def _exchange(
         self, queue: list[QueuedStatement], results: list[PGresult], silence_ms: float | None = None

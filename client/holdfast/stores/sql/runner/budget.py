@@ -25,12 +25,7 @@ opens its first connections twice, which can exceed the limit.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Self
-
-from sqlalchemy import QueuePool
-
-if TYPE_CHECKING:
-    from holdfast.stores.sql.connections.deadlines import DeadlineEnforcer
+from typing import Any, Final
 
 RENEWAL_THREADS_MAX: Final = 8
 """The most threads for renewals. Another one starts only while all are busy."""
@@ -50,22 +45,11 @@ class ConnectionBudget:
         """Whether calls go on while an index build occupies a connection for minutes."""
         return self.calls > 1
 
-    def build_pool_options(self, enforcer: DeadlineEnforcer) -> dict[str, Any]:
-        """Return the arguments of `create_engine` for a pool that serves these threads, and that `enforcer` watches."""
+    def build_pool_options(self) -> dict[str, Any]:
+        """Return the arguments of `create_engine` for a pool that serves these threads."""
         if not self.is_limited:
             return {"pool_size": self.calls + 2}
-
-        class PermanentPool(QueuePool):
-            """A pool that stays in place when its engine is disposed of, as after a lost connection."""
-
-            def dispose(self) -> None:
-                enforcer.close_idle_connections()
-
-            def recreate(self) -> Self:
-                return self
-
-        size = self.calls + self.renewals
-        return {"poolclass": PermanentPool, "pool_size": size, "max_overflow": 0}
+        return {"pool_size": self.calls + self.renewals, "max_overflow": 0}
 
 
 def divide_connections(limit: int | None, driver: str, calls_max: int) -> ConnectionBudget:

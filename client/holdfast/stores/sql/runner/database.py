@@ -119,7 +119,7 @@ class Database:
         self.budget: Final = divide_connections(
             address.max_connections, url.get_driver_name(), self.dialect.threads
         )
-        pool_options = self.budget.build_pool_options(self.deadline_enforcer)
+        pool_options = self.budget.build_pool_options()
         self.engine: Engine = self.dialect.open_engine(
             address, self.deadline_enforcer, pool_timeout=CONNECT_SECONDS, **pool_options
         )

@@ -83,7 +83,7 @@ class KeptConnections:
             if kept_under is None:
                 continue
             if kept_under.lost_connections != self.lost:
-                connection.detach()  # it is probably broken too, and its pool may have been replaced
+                connection.detach()  # it is probably broken too, or its pool has been closed
             elif kept_under is check and self._dialect.try_reuse(connection):
                 return connection
             close_connection(connection)
