@@ -446,16 +446,17 @@ async def test_work_that_only_returns_a_coroutine_has_failed(cluster: Cluster, c
     await stop(task)
 
 
-async def test_candidate_warns_once_a_minute_on_a_sealed_store_and_leads_when_it_grants(
-    cluster: Cluster, stand: Any, caplog: pytest.LogCaptureFixture
+async def test_candidate_warns_anew_each_minute_on_a_sealed_store_and_leads_when_it_grants(
+    cluster: Cluster, stand: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(leading, "boot_seconds", cluster.now)
     operator = cluster.connect()
     sealed = await operator.change_move(None, holdfast.MoveState("m1", "reserved", "there", "olga"))
     candidate = await stand()
 
     await cluster.advance(90)
 
-    assert (candidate.grants, caplog.text.count("the move from there is not verified")) == ([], 2)
+    assert (candidate.grants, caplog.text.count("the move from there is not verified")) == ([], 8)
     await operator.change_move(sealed, holdfast.MoveState("m1", "arrived", "there", "olga"))
     await cluster.advance(2)
     assert candidate.is_working

@@ -35,9 +35,8 @@ ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://1
 REQUEST_TIMEOUT_SECONDS: Final = 5.0
 """Timeout of a command's request: long enough for a leader election, short enough not to look hung."""
 
-_STORE_CREATING_COMMANDS: Final = ("lock", "once", "elect", "import", "start", "move", "unseal")
-"""The commands that may create a SQL store, or that look for it themselves. `records import`, `verification start` and `move`
-prepare one for its first workers."""
+_STORE_CREATING_COMMANDS: Final = ("lock", "once", "elect", "import", "start")
+"""The commands that may create a SQL store. `records import` and `verification start` prepare one for its first workers."""
 
 _CREDENTIALS_META_KEY: Final = "holdfast.cli.credentials"
 """The key under which the credential options are stored in click's `Context.meta`."""
@@ -152,13 +151,20 @@ def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> h
 
 
 def connect_blocking(
-    endpoints: str, argument: str = "--endpoints", credentials: Credentials | None = None
+    endpoints: str,
+    argument: str = "--endpoints",
+    credentials: Credentials | None = None,
+    *,
+    may_be_missing: bool = False,
 ) -> holdfast.Client:
     """Create a blocking client for `endpoints`, or exit if the address is invalid, in-memory, or a missing SQL store.
 
-    Messages call the address `argument`. `credentials` replaces those of the command.
+    Messages call the address `argument`. `credentials` replaces those of the command. With `may_be_missing`, the caller looks
+    for the store itself.
     """
-    return _create_client(holdfast.connect_sync, endpoints, argument, credentials)
+    return _create_client(
+        holdfast.connect_sync, endpoints, argument, credentials, may_be_missing=may_be_missing
+    )
 
 
 def _create_client[Result](
@@ -166,6 +172,8 @@ def _create_client[Result](
     endpoints: str,
     argument: str = "--endpoints",
     credentials: Credentials | None = None,
+    *,
+    may_be_missing: bool = False,
     **options: object,
 ) -> Result:
     require_intended_endpoints(endpoints)
@@ -174,7 +182,7 @@ def _create_client[Result](
             f"{argument}: in-memory locks are invisible to other processes; use a shared store such as sqlite:////path/locks.db",
             exit_codes.USAGE,
         )
-    if click.get_current_context().command.name not in _STORE_CREATING_COMMANDS:
+    if not (may_be_missing or click.get_current_context().command.name in _STORE_CREATING_COMMANDS):
         require_existing_store(endpoints)
     _refuse_missing_relative_file(endpoints, argument)
     try:

@@ -40,9 +40,11 @@ from holdfast.errors import (
 )
 from holdfast.locks.acquiring.flows import refuse_unstarted_work
 from holdfast.locks.grant import hold_of
+from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import NotACondition, detect_unawaited_calls
+from holdfast.runtime.warning_summary import WarningSummary
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -64,8 +66,6 @@ AFTER_RESIGNATION_SECONDS: Final = 1.0
 """Delay before campaigning again after a resignation, release or completion. Work that ends its term could otherwise spin."""
 IN_DOUBT_SECONDS: Final = 5.0
 """Interval between checks of whether an operator has resolved a key that is in doubt."""
-SEALED_TRIES_PER_WARNING: Final = 60
-"""The tries on a sealed store that share one warning, so that a forgotten process reports itself once a minute."""
 STOP_SECONDS: Final = 10.0
 """Time that shutdown waits for cancelled work; after that the lock stays held until the work or the process ends."""
 
@@ -307,14 +307,14 @@ async def _stand_for_leader(
     pause: Callable[[float], Awaitable[object]],
 ) -> None:
     """Win and serve one term after the other, until a shutdown or until the key is closed."""
-    is_doubt_reported, sealed_tries = False, 0
+    is_doubt_reported, seal_warnings = False, WarningSummary(boot_seconds)
     while True:
         seconds = 0.0
         end: Future[None] = Future()
         end.set_running_or_notify_cancel()  # so that a cancelled `resign` cannot cancel it
         try:
             async with client.lock(key, wait=None) as grant:
-                is_doubt_reported, sealed_tries = False, 0
+                is_doubt_reported = False
                 term = campaign.term = leadership._term = _Term(grant, end)  # noqa: SLF001 - read-only for users
                 try:
                     await term.run(work)
@@ -337,9 +337,7 @@ async def _stand_for_leader(
             is_doubt_reported = True
             seconds = IN_DOUBT_SECONDS
         except Sealed as error:
-            if sealed_tries % SEALED_TRIES_PER_WARNING == 0:
-                log.warning("could not campaign for leadership: %s", error)
-            sealed_tries += 1
+            seal_warnings.warn("could not campaign for leadership: %s", error)
             seconds = CAMPAIGN_RETRY_SECONDS
         except BadRequest, NotAllowed:
             raise

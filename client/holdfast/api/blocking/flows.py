@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from holdfast.api.blocking.lock import prepare_caller
 from holdfast.locks.acquiring.flows import (
     Acquire,
     Complete,
@@ -62,8 +63,7 @@ class LockScope:
     ) -> ClientHold:
         """Acquire a lock during `run`, after releasing any lock that this scope already holds."""
         self.leave(None)
-        self._driver = client._ensure_loop_thread().driver  # noqa: SLF001 - the client's interface for its locks
-        holder = client._thread_holder()  # noqa: SLF001 - as above
+        self._driver, holder = prepare_caller(client)
         self._hold = hold = self._driver.acquire(keys, options, holder, self)
         self.grant = hold.find_grant(self)
         return hold

@@ -41,6 +41,14 @@ class LockClientProtocol(Protocol):
     def _find_caller(self) -> object: ...
 
 
+def prepare_caller(client: LockClientProtocol) -> tuple[BlockingDriver, ThreadHolderIdentity]:
+    """Return the client's driver, and the calling thread's identity as a holder.
+
+    The driver comes first, because the start of its thread resets the identities.
+    """
+    return client._ensure_loop_thread().driver, client._thread_holder()  # noqa: SLF001 - the client's interface for its locks
+
+
 class BlockingEntry(LockEntry):
     """One use of a blocking lock object: a `with` block, or a call of `acquire()` and its release."""
 
@@ -55,8 +63,7 @@ class BlockingEntry(LockEntry):
         self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
     ) -> Any:
         """Acquire `keys` for this use, and return its grant. The mode of the lock decides which class the grant has."""
-        self.driver = client._ensure_loop_thread().driver  # noqa: SLF001 - the client's interface for its locks
-        holder = client._thread_holder()  # noqa: SLF001 - as above
+        self.driver, holder = prepare_caller(client)
         self.hold = hold = self.driver.acquire(keys, options, holder, self)
         if self.is_block:
             self.block_caller = hold.caller

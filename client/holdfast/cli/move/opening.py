@@ -28,7 +28,7 @@ def open_store(
             "'Another store under the same resource'",
             exit_codes.USAGE,
         )
-    client = connection.connect_blocking(address, argument, credentials)
+    client = connection.connect_blocking(address, argument, credentials, may_be_missing=True)
     parsed = parse_store_address(address)
     fence_floor = 0 if parsed is None else parsed.fence_floor
     with RequestPool(client, CLUSTER_BATCHES_IN_FLIGHT if kind is None else 1) as pool:
