@@ -69,8 +69,8 @@ repeat if a replica with a slower clock takes over. Tokens
     "fairness": """\
 A client sends [at most eight](client.md#many-calls-at-once) of its waiters for one key, in the order of their calls, though
 requests that are under way together can arrive in any order. So another client's waiter queues behind at most eight of them,
-except for callers that hold another lock. A request without a wait gets a key that is free at the store, even if its client
-holds back other waiters.""",
+except for callers that hold another lock. A request without a wait, such as a call's first or last try, gets a key that is free
+at the store, even if its client holds back other waiters.""",
 }
 """The text below the values of a capability."""
 
@@ -79,8 +79,9 @@ _DIFFERENCES: Final = """
 
 They follow the [cluster's rules](../guide/lock-types.md#shared-locks), with these differences:
 
-* Waiting readers and permits enter one after the other, so one that has died can hold up those behind it until its lease ends. A
-  new reader does not wait for them, unless a writer waits too, or on Redis more than 100 readers.
+* Waiting readers and permits enter one after the other, each in its own transaction or script, so one that has died can hold up
+  those behind it until its lease ends. A new reader does not wait for them, unless a writer waits too, or on Redis more than 100
+  readers.
 * For more than about a thousand holders of a key, or shared holds of a client, use a cluster. SQL counts the holders in each
   acquire and release, and renews each shared hold's row. Redis renews or forces them all in one script, and does nothing else
   meanwhile.
@@ -90,7 +91,7 @@ They follow the [cluster's rules](../guide/lock-types.md#shared-locks), with the
 ## `once` on SQL stores
 
 Only the disk limits the records. On a full disk, `once` raises `LimitReached` before the handler runs, and other calls raise
-`Unreachable`. If the disk fills while the handler runs, the key is left in doubt.
+`Unreachable` with `is_disk_full`. If the disk fills while the handler runs, the key is left in doubt.
 
 The database's wall clock measures retention, the age of a doubt and the time at which a pending key is due. After a crash, the
 age counts from the end of the lease. A key in doubt never expires.

@@ -24,11 +24,12 @@ placeholders.
 | `access`, `encrypted_by`, `insecure`, the secrets | on reload |
 | `epoch`, the addresses of other nodes, a quota's `name` and `acquires_per_second` | on reload |
 | [replicated limits](#replicated-limits), and the rest of `quotas` | with `holdfast limits` |
-| all others | at a restart; until then, `holdfast doctor` names the setting |
+| all others | at a restart; a reload skips the setting, and `holdfast doctor` names it |
 
 `holdfast reload` reloads all nodes, and SIGHUP reloads one. A node refuses the whole file, and says why, if it is invalid,
 changes `cluster`, `incarnation`, `data_dir` or its own `http` or `raft` address, removes `access`, adds or removes the cluster
-secret, keeps none of the present secrets, or relies on TLS that the node started without.
+secret, keeps none of the present secrets, adds a placeholder, relies on TLS that the node started without, or breaks the rules
+for a [change of an address](../operations/members.md#replace-a-node).
 
 ## Empty settings
 
@@ -79,7 +80,8 @@ REPLICATED_LIMITS_INTRO: Final = """
 ### Replicated limits
 
 The file sets these limits for a new or restored cluster, whose nodes must agree on them. After that, only
-[`holdfast limits`](../operations/operators.md#change-a-limit) changes them, and a node whose file differs logs a warning.
+[`holdfast limits`](../operations/operators.md#change-a-limit) changes them, while the cluster serves. A node whose file differs
+uses the cluster's values, and logs a warning.
 """
 
 HTTP_LIMITS_INTRO: Final = """

@@ -84,7 +84,8 @@ __all__ = [
 class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The schema of cluster.yml, before validation.
 
-    The names under `limits` are checked against the fields of `Limits` and `HttpLimits`.
+    Unknown settings are refused; the names under `limits` are checked against the fields of `Limits` and `HttpLimits`. A number
+    is in the unit that its name gives, and is an integer, except for `history.retention_days`.
     """
 
     cluster: str

@@ -1,7 +1,8 @@
 """Loading of the cluster secrets from the environment, a secret file, or cluster.yml.
 
-The environment takes precedence. An empty variable never leaves the cluster without a secret. Whitespace and byte-order marks
-around a text secret are stripped. No error message contains the secret.
+The environment takes precedence. Only one of `HOLDFAST_SECRET` and `HOLDFAST_SECRET_FILE`, which may name a systemd credential,
+may have a value. An empty variable never leaves the cluster without a secret. Whitespace and byte-order marks around a secret in
+UTF-8 text are stripped. No error message contains the secret.
 """
 
 from __future__ import annotations

@@ -173,7 +173,7 @@ class Metrics:
         self.registry.register(_NodeMetricsCollector(self, node))
 
     def count_dropped_connection(self, reason: str) -> None:
-        """Count a client connection that the node rejected or aborted."""
+        """Count a client connection that the node rejected or aborted; `reason` is the limit that was reached, or the failure."""
         self._connections_ended.labels(reason).inc()
         if reason in _CONNECTION_LIMIT_NAMES:
             self._limits_reached.labels(reason).inc()
@@ -322,7 +322,11 @@ class _NodeMetricsCollector(Collector):
             ("journal_segments", "Number of journal segment files.", storage.journal_segments),
             ("snapshot_index", "Log index of the newest snapshot, or 0.", storage.snapshot_index),
             ("snapshot_bytes", "Bytes of the newest snapshot.", storage.snapshot_bytes),
-            ("store_bytes", "Size of the records and the history on disk.", storage.store_bytes),
+            (
+                "store_bytes",
+                "Size of the done records, the unclean ends and the history on disk.",
+                storage.store_bytes,
+            ),
             (
                 "store_damaged",
                 "1 while the store awaits a repair.",
@@ -330,12 +334,16 @@ class _NodeMetricsCollector(Collector):
             ),
             (
                 "scrub_age_seconds",
-                "Time since the store was last verified, or since the start.",
+                "Time since the store and the journal were last verified, or since the start.",
                 storage.scrub_age_seconds,
             ),
             ("history_bytes", "Size of the history on disk.", history.bytes),
             ("history_max_bytes", "Disk budget of the history.", history.bytes_max),
-            ("history_needed_bytes", "Size that the retention time needs.", history.needed_bytes),
+            (
+                "history_needed_bytes",
+                "Size that the retention time needs at the average rate of the retained events.",
+                history.needed_bytes,
+            ),
             ("history_damaged", "1 while damage to the history awaits salvage.", history.damaged),
             ("history_gaps", "Ranges of events that were lost to damage.", len(history.gaps)),
             ("checkpoints", "Keys that carry a checkpoint.", counts.checkpoints),
@@ -455,7 +463,11 @@ def _collect_peer_trouble_metrics(status: ClusterStatus) -> Iterator[Metric]:
     for name, text, counts in (
         ("raft_frames_rejected", "Rejected frames from other nodes, by reason.", rejected),
         ("raft_connection_timeouts", "Raft connections that timed out, by reason.", timed_out),
-        ("raft_messages_dropped", "Raft messages that were ignored, by reason.", status.dropped),
+        (
+            "raft_messages_dropped",
+            "Raft messages that were ignored, such as those of an older term, by reason.",
+            status.dropped,
+        ),
     ):
         yield _build_labelled(CounterMetricFamily, name, text, "reason", sorted(counts.items()))
 
@@ -504,7 +516,7 @@ def _collect_health_metrics(vitals: ProcessHealth) -> Iterator[Metric]:
         text = "Free bytes on the file system of the data directory."
         yield GaugeMetricFamily("holdfast_disk_free_bytes", text, value=vitals.disk_free_bytes)
     if vitals.disk_used_bytes is not None:
-        text = "Used bytes on the file system of the data directory."
+        text = "Used bytes on the file system of the data directory, as in df."
         yield GaugeMetricFamily("holdfast_disk_used_bytes", text, value=vitals.disk_used_bytes)
     text = "Certificate expiry in Unix seconds, by configuration setting."
     expiry = [
