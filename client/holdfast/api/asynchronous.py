@@ -118,8 +118,9 @@ def connect(
     module-level functions, its `tls` comes from `tls_context`, and its address is neither `memory://` nor an engine.
 
     With asyncio, the client calls the callbacks on its event loop; `on_lost` and `on_at_risk` see the context variables of the
-    lock's acquire. It has a session and connections for each open loop, and `aclose` on any loop closes them all. Before you call
-    `loop.close()` yourself, run `aclose` or `loop.shutdown_asyncgens()`, or the connections stay open.
+    lock's acquire, while renewals and their log lines see none. It has a session and connections for each open loop, and `aclose`
+    on any loop closes them all. Before you call `loop.close()` yourself, run `aclose` or `loop.shutdown_asyncgens()`, or the
+    connections stay open.
 
     Args:
         endpoints: The nodes of a cluster, as a sequence or as `"http://a:7601,http://b:7602"`. Or the address of a store,
@@ -367,15 +368,17 @@ class AsyncClient(ClusterCalls):
         block cannot be skipped, so it raises `NotAcquired` also with `on_held="skip"`.
 
         A placeholder's attribute hides a mapping's item of the same name, as `encoding` of Django's `QueryDict` does; pass
-        `dict(value)` to read the item. The methods of a `dict` hide nothing. On an asynchronous class-based view of Django,
-        decorate the `async def` method, and not `dispatch`.
+        `dict(value)` to read the item. The methods of a `dict` hide nothing.
+
+        Under Django's `method_decorator`, a template can use `request` and the named parts of the URL, but not `self`. On an
+        asynchronous class-based view, decorate the `async def` method, and not `dispatch`.
 
         Args:
             templates: One or more keys with `{argument}` or `{argument.attribute}` placeholders, rendered with `str()`.
                 If the function has `**kwargs`, a placeholder may name one of them, as under Django's `method_decorator`. A call
                 without that keyword argument raises `TypeError` before it takes a lock.
             on_held: What to do if the lock is unavailable. `"raise"` raises `NotAcquired`, `"skip"` returns None, and
-                `"wait"` waits without limit.
+                `"wait"` waits without limit. A skipped call does not mean that the work is done, so deliver its message again.
             **keywords: The options of `lock`.
 
         Returns:
@@ -430,6 +433,8 @@ class AsyncClient(ClusterCalls):
         return annotation names; import them at run time. Only their fields are stored, and a secret field must be optional. A
         pydantic model may also contain URLs, and any class for which it has a serializer and a validator. An aware datetime comes
         back with a fixed offset, and an instance of a standard type's subclass as that type, which the annotation must name.
+        An instance of a named class's subclass keeps its class. If the annotation names a type that cannot be stored, the call
+        raises `TypeError` before the handler runs.
 
         The options are:
 
@@ -441,8 +446,10 @@ class AsyncClient(ClusterCalls):
           False runs it only for a key in doubt; pass that if `recover` assumes that the work has happened, or raises where it
           finds nothing. `"always"` means True.
         * `final`: Exception classes that are results, such as a decline. Duplicates raise them again. A mapping, such as
-          `{"CardDeclined": stripe.CardError}`, gives the names to store, which other languages can share. Of several names for one
-          class, the first is written and all are read. A duplicate's error has the same class, text, `args` and plain attributes.
+          `{"CardDeclined": stripe.CardError}`, gives the names to store, which other languages can share and a renamed class can
+          keep. An error gets the name of its nearest listed class. Of several names for one class, the first is written and all are
+          read, as are errors that were stored without the mapping. A duplicate's error has the same class, text, `args` and plain
+          attributes; if neither that class nor a base class is listed, the duplicate raises `ResultNotReadable`.
         * `no_effect`: Exception classes that prove that this run of the handler changed nothing, so the next call may run it.
           Neither this option nor `final` takes a timeout, a broken connection or a server fault, but this one takes an error that
           precedes the request, such as `httpx.ConnectError`. It ends no earlier doubt. If both options match, the more specific
@@ -452,7 +459,7 @@ class AsyncClient(ClusterCalls):
         * `payload`: The arguments that must match between duplicates; the default is all but `self` and `cls`. They must be data,
           without secrets. A key that was first used with `payload=()` accepts any arguments even after that option is removed,
           unless all compared parameters are optional.
-        * `renamed`: The earlier names of parameters, each mapped to its present name.
+        * `renamed`: The earlier names of parameters, each mapped to its present name. Reordering parameters needs no option.
         * `transaction`: The key is done only when Django's `atomic()` has committed, and each SQLAlchemy transaction in which the
           handler has written. False turns that off. Name a session, a function that returns it, or its argument, to wait also for
           what the caller writes there.
@@ -493,11 +500,13 @@ class AsyncClient(ClusterCalls):
         and `find`, the handler and `book` each get their own copy of them. They must be plain data or objects such as
         dataclasses, without secrets, and fit in 4,096 bytes, which every caller that may read the key can see. Pass a row's id,
         not the row. An object's class must be in the parameter's annotation, or else be a global name of the handler's module.
+        Any other argument, unless it is the default, raises `TypeError` before `find` runs, and too many bytes raise `ValueError`.
 
         The outcome is kept for 30 days after the payment is finished, and each `settle` restarts that time. `no_effect` lets the
         next call send even with `resend_for=0`, so list nothing that the handler can also raise after its request.
 
-        With asyncio, `find` and `book` may also be plain functions, which then run on the event loop.
+        With asyncio, `find` and `book` may also be plain functions, which then run on the event loop. An awaitable that such a
+        `book` returns is awaited.
 
         Args:
             key: A template such as `"payments/{order.id}/collect"`, filled from the arguments.
@@ -602,7 +611,8 @@ class AsyncClient(ClusterCalls):
         `keep` also stores an argument that the key has as `{order}`, but not as `{order.id}`. Without `keep`, every required
         argument must appear in the key, be compared, and be annotated as `str` or `int`. A required argument that was not stored
         raises when `recover` uses it, and an optional one gets its default. Such a lookup can store a result, but its "not found"
-        decides nothing, so keep every argument that `payload` compares.
+        decides nothing, unless the stored arguments or the digest prove that the attempt used that default. So keep every argument
+        that `payload` compares.
 
         With asyncio, `recover` or `find` is cancelled after 5 minutes.
 

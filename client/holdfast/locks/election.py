@@ -89,6 +89,8 @@ class Election(NotACondition):
     def observe(self) -> AsyncIterator[Leader | None]:
         """Follow the leader of the election indefinitely.
 
+        An observation can be out of date, so the systems that the leader writes to must still compare epochs.
+
         After its first item, the iterator outlasts any outage of the cluster, and logs one warning for each. Iterating again after
         an error or an interruption continues, or raises again.
 

@@ -89,7 +89,8 @@ class LockOptions:
     * `limit`: The number of permits, which makes a shared lock a semaphore.
     * `on_unclean`: What follows if this hold expires or is forced. `"grant"` serves the next waiter, `"delay"` closes the
       keys for a while, and `"refuse"` closes them until an operator resolves them.
-    * `delay`: Seconds to keep the keys closed with `on_unclean="delay"`.
+    * `delay`: Seconds to keep the keys closed with `on_unclean="delay"`. Waiters stay in the queue meanwhile, and a call that does
+      not wait raises `KeyClosed`.
     * `require_clean`: Whether to raise `InDoubt` if the previous hold ended uncleanly and is not resolved. This is weaker than
       `on_unclean="refuse"`: a worker without this option still gets the lock, and its clean release, though not a failed one,
       clears the unclean end. Also, a cluster remembers only `unclean_max` such ends, or `previous_max` for keys of the Redis port.

@@ -5,7 +5,8 @@
                                          |-- wait, a span --|                    the hold's outcome is known
 
 * A label is never made from a key, and the number of labels is bounded (`TemplateLabels`).
-* An exception of an exporter is logged, and never reaches the caller of a lock. That of a signal handler does.
+* An exception of an exporter is logged, and never reaches the caller of a lock. That of a signal handler, such as Celery's soft
+  time limit, does, unless the telemetry library catches it.
 * Everything here runs on the thread of the event that it measures, so that no call leaves its fast path for a histogram.
 """
 

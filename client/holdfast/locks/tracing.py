@@ -34,12 +34,19 @@ def instrument(
     and `holdfast.mode`. A span has the error status and `error.type` if the caller gets an exception other than `AlreadyDone`,
     `Pending` or a cancellation, but never its message. A handler that has run keeps the outcome `executed` in its span.
 
+    An acquire is `reentered` if the caller already had the lock, whose first hold then goes on. A hold includes the storing of a
+    result and the wait for a commit, and is `lost` also if only its release shows that. `unreachable` includes `SessionLost`, and
+    `cancelled` includes `KeyboardInterrupt`.
+
     The key templates of one call are joined by commas. A process labels its first 100 templates, and at most 10 of one function;
     further ones are `(other)`.
 
-    A blocking acquire is slower if its span is recorded, so for histograms alone, set up no tracer provider. An exporter's
-    exception is logged, and never reaches the caller. The instrumentors of database drivers, SQLAlchemy and aiohttp start no
-    traces for Holdfast's own requests, with or without this call.
+    A blocking acquire is slower if its span is recorded, so for histograms alone, set up no tracer provider, or pass the no-op one.
+    An exporter's exception is logged, and never reaches the caller.
+
+    The instrumentors of database drivers, SQLAlchemy and aiohttp start no traces for Holdfast's own requests, with or without this
+    call. A request that runs within one of your spans, such as a ledger's statement, appears as its child. Your callbacks and fence
+    guards are traced as usual.
 
     Args:
         tracer_provider: The provider of the spans. The default is the global one, which records nothing until it is set up.

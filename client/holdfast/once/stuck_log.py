@@ -18,8 +18,12 @@ NEEDS_A_PERSON: Final = "needs a person"
 class StuckLog:
     """Logs one ERROR for each key and problem. A key beyond the rate is not remembered, so that its next try logs it.
 
-    The rate is `ERRORS_PER_MINUTE` for each handler and process. The log takes no mutex, so any thread may use it.
-    A race only logs a few lines more.
+    The problems are a failure of `book` or of the reconciler's commit after money has moved, and a key that needs a person, as when
+    the reconciler cannot rebuild its arguments. If a caller's own commit fails, the caller gets that exception, and the reconciler
+    later books the payment or logs it.
+
+    The rate is `ERRORS_PER_MINUTE` for each handler and process, and the last `REMEMBERED_MAX` reports are not repeated. The log
+    takes no mutex, so any thread may use it. A race only logs a few lines more.
     """
 
     def __init__(self) -> None:

@@ -8,9 +8,14 @@ period, or after `find` has returned `UNKNOWN` for a new key. An outcome that is
 fails; `settle` then raises that error. A contradicted payment returns its recorded outcome, or `Processing` if that follows
 `Declined` or `Reversed`.
 
-Keys are shared with a `once` handler of the same template. Its pending key counts as processing, and for its key in doubt,
-`resend_for` counts from the end of the first attempt. That handler in turn reads `Paid` as the reference, and raises `InDoubt` for
-an unfinished payment. For `Declined` and `Reversed`, it raises the class of that name in `final`, or else `ResultNotReadable`.
+An unfinished payment is listed as `pending` while it is processing or contradicted and its lookup is not due, and otherwise as
+`in_doubt`. If it needs a person, a call returns its recorded outcome or `Processing`, and raises `InDoubt` if it has neither.
+
+Keys, digests and idempotency keys are shared with a `once` handler of the same template and parameters. Its pending key counts as
+processing. For its key in doubt, `resend_for` counts from the end of the first attempt, and the key becomes a payment's when this
+flow sends a request. If `find` reports its done key as `Reversed`, that is booked, and `settle` books a `Paid` that follows its
+final error. That handler in turn reads `Paid` as the reference, and raises `InDoubt` for an unfinished payment. For `Declined` and
+`Reversed`, it raises the class of that name in `final`, or else `ResultNotReadable`.
 
 Invariants:
 * A payment is sent only after the attempt is durably recorded and `find` has found nothing. It is never sent for a pending key,

@@ -13,7 +13,9 @@ docs/reference/client.md lists what Holdfast touches in a process. These further
   default executor, because Python has shut the old one down.
 * With `django.test` imported, a call in `atomic()` briefly swaps the connection's `atomic_blocks` to recognize a `TestCase`.
 * On MySQL, `SqlGuard` adds one entry to `connection.info`.
-* Holdfast reads stack frames, as to tell the jobs of a thread pool apart, and never changes one.
+* Holdfast reads stack frames, and never changes one. It does so to tell the jobs of a thread pool apart, to resolve a handler's
+  annotations, to recognize an exception that a caller has caught or a signal handler has raised, to notice an interrupted table of
+  `memory://`, to recover a rejected msgspec `Struct`, to report a mistake at its line, and to inject the faults of `check_handler`.
 * On Redis with eventlet installed, the first call must come before the main thread ends.
 * If the garbage collector ends a `with` block on one of the client's threads, the lock is released in the background.
 

@@ -6,7 +6,8 @@ asyncio closes a connection only on the loop that opened it, and redis-py does n
     time 1  the next loop discards the old connections, but closing them raises "Event loop is closed"
     time 2  their sockets stay open until a full garbage collection, which a large process rarely runs
 
-So once a process has closed a loop under such connections, further ones are opened on a `PrivateLoop`.
+So once a process has closed a loop under such connections, further ones are opened on a `PrivateLoop`, which makes their calls
+slower.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ native thread with its own hub.
 
 Callbacks run as greenlets of the main thread, or on the client's thread if its first call came from another native thread. A
 database driver that does not yield waits on native threads. `gevent.wait()` without arguments returns only after the client closes.
+With `patch_all(thread=False)`, the calls of a SQL store raise `Unreachable`.
 
 Invariants:
 * A gevent object is used only by the thread that created it. The exception is `send` of an async watcher, which is thread-safe.

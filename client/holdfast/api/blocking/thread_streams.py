@@ -5,6 +5,7 @@
 * One thread at a time opens a stream, so a failover does not begin a handshake for each thread at once.
 * A stream in use is out of its slot, so a signal handler that interrupts the call cannot use it too.
 * Greenlets get none. There may be thousands of them, and a signal handler in gevent's hub cannot wait for a socket.
+* Free-threaded Python gets none either (`HAS_ATOMIC_CALLS`).
 """
 
 from __future__ import annotations

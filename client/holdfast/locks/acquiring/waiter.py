@@ -24,6 +24,8 @@ A waiter in line takes the first of these that is free (`_find_free_seat`):
     IN_FRONT        a next seat     (one is always free, or else the front is only the first waiter)
     BEHIND_FRONT                    a holder seat               stays IN_LINE
 
+A client has a quarter as many next seats as seats.
+
 Two kinds of callers need not wait in the client:
 
 * A `once` call with several keys first asks the store, so a duplicate of finished work returns at once. A duplicate of unfinished

@@ -2,8 +2,8 @@
 
 Templates are checked at decoration, so a misspelled argument fails at import. Only `locked` also reads a placeholder from
 `**kwargs`, which is checked at each call. An argument value is refused if unrelated calls would share a key (None, an empty
-string), or if the key would differ between processes. `key_values.py` has further checks, and `key_twins.py` makes equal
-values with different texts exclude each other.
+string), or if the key would differ between processes. Inside a container, None, empty strings and bytes are accepted.
+`key_values.py` has further checks, and `protocol/key_twins.py` makes equal values with different texts exclude each other.
 """
 
 from __future__ import annotations

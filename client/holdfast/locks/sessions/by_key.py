@@ -2,7 +2,7 @@
 
 A key names the client's one claim on it (`claims.py`), unless the guard keeps the caller from that (`callers.py`). A grant names
 its own use (`reentries.py`). This module finds that use, and explains in the log why a release has freed nothing.
-It sends no requests.
+It sends no requests. A claim on several keys occupies them all, and any of them names it.
 """
 
 from __future__ import annotations

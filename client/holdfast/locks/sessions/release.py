@@ -1,7 +1,8 @@
 """The release for which a caller waits, and what its answer says about the lock.
 
 The lock already counts as released in the client (`Session.prepare_release`). The request ranks first in the queue for places, and
-is retried for the client's `timeout`. It names the lock's token, so a repeat can never free another holder's lock.
+is retried for the client's `timeout`, but at most until the lease ends. It names the lock's token, so a repeat can never free
+another holder's lock.
 
     the outcome                               the result    and then
     acknowledged                              True          the session forgets the hold

@@ -8,6 +8,7 @@
 The period is in the lock table, so it outlasts the worker. An operator's command or an import ends it, or changes its cause.
 A cluster that had finished an attempt before the client last heard from the other one has not replaced it. That client is a
 *stray*: only its session is refused attempts, and is never told the id. Cluster time can only run slow, which favours the period.
+The margin of that comparison is one second, plus 0.2 % of the time since the first attempt, plus all time without a leader.
 
 Invariants:
 * The session and the period begin in one operation, so the worker's first acquire already meets the period.
