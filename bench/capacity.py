@@ -5,7 +5,24 @@
     python bench/capacity.py --only history-cost --baseline CHECKOUT
 
 The records come from `bulk_load.py` and are restored like any backup. The backups stay in the directory for the next run.
-Three nodes and their clients share this machine. The first table of the output is in docs/operations/sizing.md.
+Three nodes and their clients share this machine.
+
+One run on two cores, with one history event for each record:
+
+    done records    node, MiB    subprocess, MiB    restart, s
+         100,000          210                303          2.00
+       1,000,000          215                305          1.89
+      10,000,000          243                324          2.51
+
+The memory is the peak during 300,000 further `once` calls, without the page cache. Pages that a node shares with its subprocess
+count in both. The restart of a node that was killed right after a snapshot lasts until it is ready (median of five); at other
+times, it also replays the journal for some seconds. Restoring three nodes with 10,000,000 records takes 23 s.
+
+docs/operations/sizing.md extrapolates these figures linearly, with one `once` call for each payment. That call adds three events
+to the history, which together use 400 bytes of `history.size_mib_max`. A restart then takes 3 s with up to 30 million records,
+and 6 s with 300 million. A million payments a day that are retained for one day need 0.2 GB for records, 215 MiB of memory, and
+40 s for a join, which also depends on the network. Beyond 300 million records, joins and backups take long, and the record
+store's filters and indexes need gigabytes of memory.
 """
 
 from __future__ import annotations

@@ -5,6 +5,17 @@
 It starts the servers itself, and they sync their disks. The records move through the stores in turn, so two stores make one move.
 Meanwhile a worker keeps taking a lock on the source, or on the target if the source is sealed. Its longest wait is the result.
 Results have 200 to 400 bytes, and one record in a hundred is a doubt with kept arguments. A first store of SQL fills fastest.
+
+One run of each move, with a million records, and with the stores and the command on one machine with two cores:
+
+    move                         no lock for    the whole command    its peak memory
+    PostgreSQL to three nodes          212 s                251 s            132 MiB
+    three nodes to SQLite              271 s                327 s            110 MiB
+
+A cluster imports at the pace of its snapshots, so a large import may slow its other requests. No node exceeded 243 MiB.
+
+With release 0.8.0, `holdfast records` imports a million records into PostgreSQL in 175 s and into SQLite in 133 s, and exports
+them in 25 and 20 s, with up to 86 MiB. While a cluster of that release imports 400,000 records, no node exceeds 279 MiB.
 """
 
 from __future__ import annotations

@@ -403,7 +403,10 @@ def _reveal_secrets(config: ClusterConfig) -> tuple[bytes, bytes | None]:
 
 
 def _derive_session_ref_key(config: ClusterConfig) -> bytes:
-    """Return the key used to hash session ids for display. It is derived from the cluster secret, so all nodes get the same key."""
+    """Return the key used to hash session ids for display. It is derived from the cluster secret, so all nodes get the same key.
+
+    Each `session_ref` therefore changes when a rotation changes the primary secret.
+    """
     return config.cluster.encode() + config.secret.reveal()
 
 

@@ -6,6 +6,7 @@ groups:
   - name: holdfast-availability
     rules:
       - alert: HoldfastNoLeader
+        # Check each node's `up`, and whether HoldfastPeersRefused or HoldfastPeersTimeOut fires.
         expr: max by (cluster) (holdfast_raft_leader_known) == 0
         for: 15s
         labels: {severity: critical}
@@ -68,6 +69,7 @@ groups:
           summary: "{{ $labels.cluster }} turns callers away: {{ $labels.reason }}, {{ $value | humanize }} a second."
           runbook: docs/operations/runbook.md#holdfastrefusing
       - alert: HoldfastUnknownOutcomes
+        # Compare with holdfast_raft_leader_changes_total, because each change of leader causes a few.
         expr: sum by (cluster) (rate(holdfast_rejected_total{reason="unknown_outcome"}[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
@@ -193,6 +195,7 @@ groups:
             then restart the nodes one at a time
           runbook: docs/operations/runbook.md#holdfasthistorycutshort
       - alert: HoldfastDiskFilling
+        # holdfast_store_bytes, which includes holdfast_history_bytes, and holdfast_journal_bytes show what takes the space.
         expr: holdfast_disk_used_bytes / (holdfast_disk_used_bytes + holdfast_disk_free_bytes) >= 0.8
         for: 15m
         labels: {severity: warning}
@@ -213,6 +216,7 @@ groups:
           summary: The disk of {{ $labels.instance }} needs {{ $value | humanizeDuration }} to make a record durable.
           runbook: docs/operations/runbook.md#holdfastdiskslow
       - alert: HoldfastApplyLag
+        # holdfast_apply_duration_seconds and the CPU show whether the machine is too slow.
         expr: holdfast_raft_commit_lag_entries > 1000
         for: 1m
         labels: {severity: warning}
@@ -263,6 +267,7 @@ groups:
           summary: "{{ $labels.instance }} is {{ $labels.state }}, because snapshots are too far behind."
           runbook: docs/operations/runbook.md#holdfastthrottling
       - alert: HoldfastJournalGrows
+        # holdfast_snapshots_total, by outcome, shows whether snapshots fail.
         expr: holdfast_journal_bytes > 1e9
         for: 15m
         labels: {severity: warning}
@@ -276,6 +281,7 @@ groups:
           summary: "{{ $labels.instance }} refuses what comes to its Raft port: {{ $labels.reason }}."
           runbook: docs/operations/runbook.md#holdfastpeersrefused
       - alert: HoldfastPeersTimeOut
+        # Nobody is refused. `leader_regained` in a follower's log shows that it was cut off without an election.
         expr: sum by (cluster, instance) (increase(holdfast_raft_connection_timeouts_total[15m])) > 10
         labels: {severity: warning}
         annotations:
@@ -297,6 +303,7 @@ groups:
           summary: "{{ $labels.use }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           runbook: docs/operations/runbook.md#holdfastcertificateexpires
       - alert: HoldfastFilesNearTheLimit
+        # holdfast_watchers, holdfast_waiters and the number of clients show what uses the descriptors.
         expr: process_open_fds{job="holdfast"} / process_max_fds{job="holdfast"} > 0.8
         for: 5m
         labels: {severity: warning}

@@ -1,6 +1,8 @@
 """The bundles (folders of configuration and credentials) that `holdfast init` writes for each node, the workers and the operator.
 
 The authority's key and the operator's token are only in the operator's bundle, and the workers' bundle has no cluster secret.
+A node's bundle has the cluster secret, that node's keys, `backup.token` and `backup.env`. Operators may replace the
+certificates in its `tls/` with their own, which `holdfast config check` verifies.
 
 `hosts` parses the arguments, `authority` signs certificates, and `cluster_file` writes and extends cluster.yml. `contents`
 decides what each bundle contains, `release` its wheels, and `directory` reads and writes the disk. `files/` has the templates,

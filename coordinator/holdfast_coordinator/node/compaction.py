@@ -1,6 +1,7 @@
 """The lock table's part of a snapshot, and the entry point of the snapshot subprocess (raft/snapshot/compactor.py).
 
 Keep this module path and the job format stable: during an upgrade, a running node of the previous release starts the new program.
+A snapshot that starts while the program's files are being replaced can fail. The node logs that and retries it.
 """
 
 from __future__ import annotations

@@ -8,12 +8,14 @@ A rolling upgrade proceeds like this:
 
 * A node sends its version report on connecting, before any Raft message. The report is valid only for that connection, because the
   node may return as another version. The report also has the node's `NodeCondition`, and is resent when that changes.
-* A peer is refused if it is older than the previous release, or does not support the lowest level that this node serves.
+* A peer is refused if it is older than the previous release, or does not support the lowest level that this node serves. A node
+  that was started among such peers has not changed its data, so its old release can be started again.
 * So every node that can vote for a leader supports that level, and the leader raises a lower one to it at once. This upgrades a new
   cluster, a restored one, and the directories of any older release, even while a node is down.
 * Beyond that, the level rises only when every member has reported support for it on its current connection to the leader. A
   disconnected node holds the level back.
-* The level never falls. A node that sees a level above those it supports stops with an error.
+* The level never falls. A node that sees a level above those it supports stops with an error. It may still write its files
+  `lock` and `boot`, and seal its journal, but its entries, snapshots and records stay as they were.
 
 `holdfast.table.formats.levels` defines the levels.
 """

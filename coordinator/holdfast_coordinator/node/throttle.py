@@ -9,6 +9,7 @@ backlogs to each other, because a write at one node uses memory on all. Each nod
   other nodes, and accepts no entries. It resumes when its snapshots have caught up, or as soon as a quorum needs it.
 
 Renewals, releases and other operations on existing work are never delayed or refused, so a node that a quorum needs never pauses.
+New work is an acquire, a new session, an import, or a new value on the Redis port, where the refusal is `LOADING`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A certificate that every client would reject is rejected at load time, with the file and the reason. Only TLS 1.3 is
 allowed, without session resumption. Unlike a Raft certificate, it may be signed by any CA that the clients trust.
 Client certificates are requested only if `ca` is set.
+
+Replaced files apply to new connections, and open ones stay even after their certificate has expired. A certificate that does
+not match its key is logged and not used. A node that refuses a client's certificate just closes the connection, and counts it
+in `holdfast_http_connections_ended_total{reason="tls_failed"}`.
 """
 
 from __future__ import annotations

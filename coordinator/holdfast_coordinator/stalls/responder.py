@@ -3,6 +3,9 @@
 A client gets an error response and the node never sees its request, so the refusal is definite. The ports stay open on
 purpose: by default, nginx bans a server that refuses a connection for 10 s, so a short stall of shared storage would make
 it ban all nodes for longer than a lease.
+
+Every HTTP route, including `/readyz` and `/metrics`, answers 503 `no_leader`, and the Redis port answers `LOADING`. Behind a
+proxy that does not check `/readyz`, clients must retry after that 503.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The thread that watches a node's event loop, and turns clients away while the loop is blocked."""
+"""The thread that watches a node's event loop, and turns clients away while the loop is blocked.
+
+It cannot run while the whole process is paused, so clients then rely on their timeouts.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,7 @@ replicas: 3
 
 # serve: the nodes run. stopped: there are no pods; use it instead of `kubectl scale`, which `helm upgrade` undoes. restore: the pods mount
 # their volumes and run no node (docs/operations/kubernetes.md). Go through `stopped` before and after `restore`.
+# A rolling update would wait forever for the first restored node, which serves only once all nodes are connected.
 mode: serve
 
 # true: upgrade although a node is down, because this upgrade repairs it. The cluster may pause (docs/operations/kubernetes.md).
@@ -40,7 +41,7 @@ backup:
 image:
   # Build the image from deploy/docker/Dockerfile, because the project publishes none.
   repository: holdfast
-  # The image tag. If empty, the chart's appVersion is used.
+  # The image tag. If empty, the chart's appVersion is used. A tag that is set here must be changed for each upgrade.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -71,6 +72,7 @@ redis:
   enabled: false
 
 # Secrets with the files that `settings` names, mounted read-only: [{name: tls, mountPath: /etc/holdfast/tls, secretName: holdfast-tls}]
+# A certificate of your own authority needs the names that docs/operations/kubernetes.md gives its self-signed one.
 files: []
 
 # The volume of each node. It must keep synced writes through a power cut, and every grant waits for its fdatasync. Kubernetes refuses to
@@ -83,6 +85,7 @@ storage:
   className: ""
   # If empty, an existing release keeps its mode, and a new one gets ReadWriteOnce. ReadWriteOncePod needs Kubernetes 1.32 and a driver
   # that supports it. Before 1.32 such a volume may be unwritable: delete the release and its empty claims, and install it again.
+  # ReadWriteOnce is safe, because a node locks its data directory.
   accessMode: ""
 
 resources:

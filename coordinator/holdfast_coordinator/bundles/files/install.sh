@@ -1,16 +1,18 @@
 #!/bin/sh
 # Installs, renews, upgrades or repairs the node of this bundle. Run it as root, on one machine after the other.
+# Taking the leader last (`holdfast status` names it) saves a change of leader in an upgrade.
 # A second run changes nothing, and finishes one that was interrupted.
 #
 #   sh install.sh [--restore FILE] [--root FOLDER] [--replace] [--downgrade] [--allow-outage]
 #
 #   --restore FILE  first restore the node from this backup, the same on every machine; a directory with data is never replaced.
-#                   FILE may be - for standard input, or --without-backup
+#                   FILE may be - for standard input, or --without-backup. Nodes that wait with an empty directory may keep running
 #   --root FOLDER   only write the files, below FOLDER (default: DESTDIR); no user, program or service is set up
 #   --replace       also replace files that were edited on this machine, or that came from a newer bundle; keeps numbered copies
 #   --downgrade     install the bundle's release even if the machine has a newer one
 #   --allow-outage  restart the node for another release even if the other nodes keep no quorum without it
 #
+# An older release is upgraded only after `holdfast init --wheel`, for --restore, or if the node cannot run otherwise.
 # A new release is first tried beside the running one, and a failure there changes nothing. Leave room for three releases of about
 # 130 MB in /opt/holdfast. After a change of release, the script restarts the node, and waits up to 10 minutes until it is ready.
 # A node that you have stopped stays stopped.
@@ -22,12 +24,13 @@
 # one machine, stop its node, move its data directory and /etc/holdfast/cluster.yml away, run this script, and replace the node.
 #
 # A new release gets the Python of the installed one if that is suitable, or else python3.14. PYTHON=... chooses another.
+# The node's environment links to that Python. The sandbox hides home directories, where pyenv, uv and conda install by default.
 #
 # After `holdfast init --wheel`, another build of the same release is replaced, as is one from pip, and an edited file counts as
 # damage. An older bundle repairs nothing. The files of the last release stay in /opt/holdfast/previous, for reference only.
 #
 # A file that was edited on this machine stays, unless the bundle has changed it too: then nothing is installed. Another
-# cluster secret is never replaced, and the incarnation is never lowered.
+# cluster secret is never replaced, even if only its encoding differs, and the incarnation is never lowered.
 set -eu
 umask 022
 

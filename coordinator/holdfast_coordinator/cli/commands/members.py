@@ -46,7 +46,8 @@ from holdfast_coordinator.cli.replacement import (
 def members(context: click.Context, endpoints: str, as_json: bool) -> None:
     """List the cluster's voters and learners, and how many log entries each is behind.
 
-    The subcommands change the membership of a running cluster, one node at a time.
+    The subcommands change the membership of a running cluster, one node at a time. The Raft log defines it; cluster.yml
+    lists only the initial members, and the addresses that a node contacts at startup.
 
     \b
     Exit codes:
@@ -92,6 +93,9 @@ def add(
     a learner, copies the state from the leader, and becomes a voter once it has caught up. An address that does
     not answer is named after about ten seconds at most.
 
+    A learner does not vote. The copy lowers the cluster's throughput. It resumes after an interruption, but after a
+    change of leader most files are copied again.
+
     \b
     Exit codes:
       0   NODE is a voter (with --wait 0, a learner)
@@ -133,7 +137,8 @@ def remove(node: str, endpoints: str, as_json: bool) -> None:
 
     Stop NODE afterwards. The request is rejected if the remaining nodes would have no quorum. If NODE is the leader,
     leadership is transferred first.
-    A removed node sends its callers to the others. It can be added again, with its old data directory or an empty one.
+    A removed node sends its callers to the others with `no_leader`, and requests in flight have an unknown outcome.
+    It can be added again, with its old data directory or an empty one.
     If the outcome is unknown, check `holdfast status` before you repeat the command.
 
     \b

@@ -62,6 +62,10 @@ def replace_node(
     step is unsafe (another node is down, there is no quorum, the old machine still responds, or the files differ), and
     resumes when you run it again. If the outcome is unknown, check `holdfast status` first.
 
+    If the new machine does not work either, write another address and the next epoch, and start again. If NODE keeps
+    stopping because of the format level, its bundle is older than the cluster: run `holdfast init --renew --wheel FILE`
+    with the wheel of the cluster's release, and install the new bundle on the same machine.
+
     \b
     Exit codes:
       0   NODE is admitted (with --config, it has also caught up)

@@ -48,7 +48,8 @@ IMPORT_NOTICE: Final = (
 @click.option(
     "--without-backup",
     is_flag=True,
-    help="Restore without FILE: start with no locks, and with tokens above all that were ever granted.",
+    help="Restore without FILE: start with no locks, and with tokens above all that were ever granted. "
+    "Redis databases are separate, unless cluster.yml says `redis_databases: shared`.",
 )
 @click.option(
     "--holds",
@@ -85,6 +86,8 @@ def restore(
 
     FILE may also be the data directory of a stopped node, which is only read; see `holdfast backup create --help`.
     If only the history is damaged, its readable events are restored, and a warning names the gap.
+    If the journal is damaged, pass the file `snapshot-INDEX`, with `store-INDEX` beside it; all later entries are lost.
+    If the snapshot or the stored results are damaged, use another node's directory or an older backup.
 
     The restored cluster is a new incarnation: its tokens exceed all that could have been granted since the backup, and
     nodes of the old cluster cannot join it. It may have a different number of nodes, and takes its limits, quotas and

@@ -84,7 +84,7 @@ class ReadinessLog:
             self._timer.cancel()
 
     def log_if_changed(self) -> None:
-        """Log the node's readiness if it changed since the last check."""
+        """Log the node's readiness if it changed since the last check. So `not_ready` has only the first of several reasons."""
         ready = self._node.is_ready
         if ready == self._was_ready:
             return
