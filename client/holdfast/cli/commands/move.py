@@ -58,6 +58,9 @@ def move(
     time, so workers may be switched before, during or after the copy. If the command is interrupted, run it again, or call the
     move off with `holdfast unseal SOURCE`.
 
+    The command also waits for the end of lock delays. A holder keeps its lock meanwhile, but gets no further one. Workers of
+    0.8.0 are refused with another error than `Sealed`, which on SQLite comes only after the call's timeout.
+
     To keep passwords out of the list of processes, set HOLDFAST_MOVE_SOURCE and HOLDFAST_MOVE_TARGET instead of the arguments.
 
     \b

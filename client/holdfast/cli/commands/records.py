@@ -204,7 +204,7 @@ def import_records(
 
     FILE is - for standard input, and may be compressed with gzip. A regular file is checked before anything is imported. A key
     with a different record is listed as a conflict and stays as it is. The command is safe to repeat, with the same export or a
-    later one. On a cluster, it needs the rights `admin` and `force` for all keys.
+    later one. On a cluster, it needs the rights `admin` and `force` for all keys. The period covers only the export's prefix.
 
     \b
     Exit codes:

@@ -4,6 +4,9 @@ A line has the authenticated identity, the route, the stated operator and reason
 Lock keys are omitted because they may be personal data; the logged tokens identify the keys in the lock history. The
 authentication middleware writes the line for every route marked as audited, so a handler cannot forget to; handlers
 only add fields. The successful calls of an export or import, of which there may be thousands, are summed up in a few lines.
+
+A force adds `tokens` and `floor`, and `is_repeat` if it is repeated. A stored result has a `decision`: `done`, `declined` or
+`reversed`. An unauthenticated call has no line, and is only counted in `holdfast_rejected_total{reason="unauthenticated"}`.
 """
 
 from __future__ import annotations
