@@ -11,6 +11,10 @@ Invariants:
   `?prepare=false`. So they can be given wherever an address can (`--endpoints`, the settings of Celery and Django).
 * An address works as a hosting provider prints it, and as an asyncio program gives it to SQLAlchemy. Of several TLS requirements,
   the strictest applies.
+
+The values of options must be percent-encoded. `postgres://` stands for `postgresql://`. `mariadb://` and `mysql2://` stand for
+`mysql://`, which serves both servers and needs an existing database. An address for asyncpg, aiomysql or asyncmy is opened with
+Holdfast's own driver.
 """
 
 from __future__ import annotations
@@ -98,6 +102,9 @@ _FOREIGN_OPTIONS: Final = {
 """What replaces the options of other client libraries, strictest TLS first. Those that do not concern Holdfast are dropped.
 
 A pattern matches an option in lower case, without hyphens, underscores, quotes and spaces.
+
+`ssl=` and `sslMode=` are read as `sslmode=`. `ssl=true`, `useSSL=true` and `sslmode=no-verify` mean `require`, whereas
+`sslaccept=strict` and `ssl={"rejectUnauthorized":true}` mean `verify-full`.
 """
 
 _PASSWORD: Final = re.compile(r"(?<=://)([^:/?@]*):(.*)@")
@@ -366,6 +373,8 @@ def _refuse_redis_topologies(url: str) -> None:
 def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
     """Return the URL text of `given`, and its `Engine` if it is one. The URL includes the password and names a blocking driver.
 
+    A `URL` for MySQL may name any driver, which is replaced by PyMySQL. Of a SQLite engine, only the file name is used.
+
     Raises:
         ValueError: Holdfast cannot open its own connections with the engine's settings.
     """
@@ -403,7 +412,10 @@ def _require_usable_engine(engine: Any, kind: str, rest: str) -> None:
 
 
 def _read_engine_options(engine: Any, kind: str) -> dict[str, str]:
-    """Return the parameters of an address that stand for the execution options of `engine`."""
+    """Return the parameters of an address that stand for the execution options of `engine`.
+
+    On PostgreSQL, the entry for None in its `schema_translate_map` stands for `?schema=`.
+    """
     if kind == "sqlite":
         return {}
     options = engine.get_execution_options()

@@ -14,6 +14,11 @@ What the page cannot show:
 
 If its node stops responding, the page moves to another one. While it has a bearer token, which it keeps only in memory, or an open
 dialog, it only offers links. Its own links have lock keys after the `#`, which keeps them out of access logs.
+
+The list of locks is polled every 2 s, and less often while the user is idle or the store is slow. If the store does not answer, the
+page says so within two polls, keeps its data, and offers no action. On a cluster, it counts only the keys that the caller may read,
+and has buttons only for what the caller may do. For a SQL store, a role with only SELECT on Holdfast's tables is enough without
+`--allow-changes`, but a read-only server such as a standby is refused.
 """
 
 from __future__ import annotations

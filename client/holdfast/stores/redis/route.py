@@ -7,6 +7,8 @@ Invariants:
 
 A followed node gets the address's credentials and TLS options. To announce a host name for its certificate, it needs
 `cluster-announce-hostname` and `cluster-preferred-endpoint-type hostname`. `CLUSTER KEYSLOT {holdfast}:` shows the slot.
+
+The client knows no other nodes, so the given address should always lead to a live one, as a provider's configuration endpoint does.
 """
 
 from __future__ import annotations

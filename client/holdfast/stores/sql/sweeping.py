@@ -1,7 +1,7 @@
 """The sweep, a background job that deletes obsolete SQL rows. All clients of a database share its schedule and progress.
 
 Every minute a round starts, which passes over each kind of obsolete rows (`calls/obsolete_rows.py`) in batches with pauses
-between them.
+between them. It deletes a few thousand rows a second.
 
 Invariants:
 * One client at a time runs a batch, on a thread of its own. It claims the batch in `holdfast_store.swept_ms` and saves its progress

@@ -15,6 +15,8 @@ How there is one holder at a time (on a server; on SQLite every transaction lock
 take the lock; or it is first, and the renewal finds its session ended.
 * Locks are taken in the order key rows, session rows, request rows, to avoid deadlocks. On MySQL, a release can still deadlock
   with a grant, because it reaches its rows through an index. One of them is then rolled back, and its client retries.
+  A key's other rows need no place in that order, because the key's row is their mutex. Only changes that cannot make a grant
+  wrong go without it, such as the deletion of an expired result or of a closed session's waiters.
 
 Readers and permits hold a key as a group (`rows/groups.py`). They wait in the same queue as writers, and each wakes the next.
 A new one does not queue behind waiters whose turn has come, and who only have to poll for it: that queue might never drain.

@@ -34,9 +34,11 @@ if TYPE_CHECKING:
     ListenerFactory = Callable[[DeadlineEnforcer, WaiterWakeups, Clock], Listener]
 
 CONNECT_SECONDS: Final = 2
+"""How long a client tries to connect to each host, unless the address has a `connect_timeout`."""
 LOCK_SECONDS: Final = 3
 """How long a transaction waits for a database lock. Transactions are short, so a timeout indicates a fault."""
 STATEMENT_SECONDS: Final = 5
+"""How long PostgreSQL lets a statement run. The client then repeats the call until its `timeout`."""
 ROUND_TRIP_SECONDS: Final = STATEMENT_SECONDS + 1
 """How long the client waits for a response. It exceeds the statement timeout, so expiry means that the server is unresponsive."""
 IDLE_TIMEOUT_SECONDS: Final = 5

@@ -35,6 +35,8 @@ class WitnessFile:
 
     The file is one line of fixed length, which is overwritten in place and has a checksum. Only its creation is synced, because
     an outdated token cannot cause a false alarm.
+
+    The store counts as restored if the file is ahead of the database, belongs to another store, or has gone missing.
     """
 
     def __init__(self, database: str) -> None:

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
 
 
 REVIEW_SECONDS: Final = 1.0
+"""The shortest time between two reads of the records' creation time. A busy client may take that long to notice a copy."""
 
 _DRAWN: Final = sa.func.last_insert_id()
 _LIFT: Final = {

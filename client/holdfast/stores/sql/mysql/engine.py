@@ -8,6 +8,9 @@ Invariants:
   no timeout for idle transactions, so `wait_timeout` is short during each transaction, and long between them.
 * An application's engine lends the parameters of one connection, and again after they have failed. If it opens its own sockets,
   as for a tunnel, its connections are used instead. They are slower, because each statement is a round trip on another thread.
+
+A running client leaves a server that has become read-only at its next grant or renewal. The server lists the connections under the
+`program_name` `holdfast`.
 """
 
 from __future__ import annotations
@@ -273,7 +276,10 @@ def _identify_suitable_server(cursor: Any) -> ServerRun:
 
 
 def _has_several_writers(cursor: Any, variables: dict[str, str]) -> bool:
-    """Return whether other servers accept writes to the same tables. Every node of a Galera cluster does."""
+    """Return whether other servers accept writes to the same tables. Every node of a Galera cluster does.
+
+    A node cannot tell whether a proxy sends all writes to it, so only a Galera cluster of one node is accepted.
+    """
     if variables.get("wsrep_on") == "ON":
         cursor.execute("SHOW GLOBAL STATUS LIKE 'wsrep_cluster_size'")
         return any(int(size) > 1 for _, size in cursor.fetchall())

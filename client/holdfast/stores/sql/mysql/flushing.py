@@ -10,6 +10,9 @@ pause after every restart of such a server (`signs.py`).
 Work that has already begun stores its result all the same, and reads and exports work. A running client notices a change of the
 settings. An `AsyncLedger` is refused only at its first call, unless it is entered with `async with`. MariaDB's binary log inside
 InnoDB ignores `sync_binlog`, so `?assume_safe=true` is right for it.
+
+Besides `once` and `payment`, the refusal applies to `settle`, `reconcile`, `resolve` and imports, before they run or store
+anything.
 """
 
 from __future__ import annotations

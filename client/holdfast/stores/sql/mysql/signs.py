@@ -1,4 +1,8 @@
-"""Signs of a restore, a failover or emptied tables on MySQL and MariaDB. They need no privileges."""
+"""Signs of a restore, a failover or emptied tables on MySQL and MariaDB. They need no privileges.
+
+Another server shows in its `server_uuid`, or on MariaDB its `server_id`. A restart is no loss if the server flushes each commit. A
+restored dump is noticed even if it has only the rows.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,7 @@ def _describe_changed_table(connection: Connection, before: Marker, started: int
     """Return the `Loss` for a `holdfast_records` that has a new creation time, but whose rows have not been through a dump.
 
     A copy gets its rows by INSERT. So a table with rows that was created in this run of the server, but never written, was rebuilt.
+    OPTIMIZE TABLE does that, and so does ALTER TABLE with FORCE or ENGINE=InnoDB. Under load, such a table may look like a copy.
     """
     found = describe_tables(connection)
     if len(found) < len(TABLES):  # a restore is running

@@ -8,6 +8,7 @@ kept in the database, by steps that any number of clients may run at once or rep
 * The row of `holdfast_store` is inserted before the last table, `holdfast_tokens`, is created. If that table exists first, or the
   procedure `holdfast_origin` does, the row's `number` says that there was a store before. That reads stored data of 0.3.0.
 * Without that procedure, dropping all tables leaves no trace. So every new store starts with a verification period.
+  Dropping the tables is also all that it takes to remove a store for good.
 
 A restore drops and creates one table after the other, and aborts if a client has created one in between. So a client repairs or
 migrates a store only after it has stayed incomplete for a while.

@@ -3,6 +3,8 @@
 An old snapshot keeps dead rows. Each cycle of a key then adds about 1 page to the cost of its lock, and 2 to that of a permit or a
 reader, so 10,000 cycles add milliseconds. Renewals grow likewise with the client's shared holds. New keys are hardly affected.
 The tables need no ANALYZE (`schema/lookups.py`).
+
+A transaction that only reads keeps the dead rows of its own database, but `hot_standby_feedback` keeps those of all databases.
 """
 
 from __future__ import annotations

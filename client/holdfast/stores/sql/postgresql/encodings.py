@@ -4,6 +4,9 @@ A conversion between encodings refuses most characters that it cannot map, but s
 U+FFE4, and Python's codec for a `client_encoding` of EUC_JP sends a yen sign as a backslash. Two keys would then share one row.
 
 The mappings differ between versions, so the server is asked. That takes a round trip, which ASCII text and UTF-8 never need.
+
+A key that cannot be stored unchanged raises `BadRequest`, as does an owner with a character that the encoding lacks. The ledger
+raises `ValueError`.
 """
 
 from __future__ import annotations

@@ -142,7 +142,11 @@ def build_hold_update(decision: sa.Subquery, asked: Fields) -> sa.Update:
 
 
 def build_request_insert(hold: sa.CTE, asked: Fields) -> sa.CTE:
-    """Build the insert of the outcome of `hold`. A copy or a cancellation that commits after the snapshot makes it fail."""
+    """Build the insert of the outcome of `hold`. A copy or a cancellation that commits after the snapshot makes it fail.
+
+    The server logs that as a duplicate key in `holdfast_requests_pkey`. The repeat then sees the earlier row, so no key stays
+    locked for a caller that has gone.
+    """
     previous = sa.case(
         (hold.c.previous_token == inline(0), inline("null,null")),
         else_=_concatenate(hold.c.previous_token, ',"released",false,false,null'),

@@ -9,6 +9,9 @@ with that of the last check of the tables. If they differ, it fails, and the sta
 
 Holdfast's statements pin a connection of RDS Proxy, which therefore acts as a session pooler. PgBouncer's `query_timeout` frees a
 server connection whose request was cut in its middle, but also ends long statements, such as an index build or a check for a loss.
+
+PgBouncer's `idle_transaction_timeout` frees the server connection of a client that stalls right after BEGIN, and so has no row.
+Behind a session pooler, each open connection of a client occupies a server connection, even while it is idle.
 """
 
 from __future__ import annotations

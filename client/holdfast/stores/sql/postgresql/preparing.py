@@ -24,6 +24,10 @@ Each new connection tests the pooler with one prepared statement, and removes th
 has about 40 statements. The ledger, a client with psycopg2, and one behind PgBouncer in session mode never prepare. A client
 stops preparing if the server connection has 1,000 of Holdfast's statements, if the type of a column has changed, or if its role
 cannot use the language `plpgsql`.
+
+PgBouncer tracks prepared statements in transaction mode if `max_prepared_statements` is above 0. In versions 1.21 to 1.23 it has to
+be set, for example to 200. `?prepare=false` turns the test off too, and so does an engine's `connect_args={"prepare_threshold":
+None}`.
 """
 
 from __future__ import annotations

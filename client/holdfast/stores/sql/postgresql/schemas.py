@@ -153,7 +153,10 @@ def _find_remains(connection: Connection, tables: TableSet) -> set[str]:
 
 
 def read_search_path(connection: Connection) -> list[str]:
-    """Return the schemas on the search path. Behind a pooler, reset the path first, because another client may have changed it."""
+    """Return the schemas on the search path. Behind a pooler, reset the path first, because another client may have changed it.
+
+    That also undoes a path that PgBouncer's `connect_query` has set.
+    """
     if poolers.is_pooled(connection):
         connection.exec_driver_sql("SET LOCAL search_path TO DEFAULT")
     return list(connection.execute(_SEARCH_PATH).scalars())

@@ -8,7 +8,8 @@ A request of the extended query protocol has several messages. After the first, 
     time 2   the client freezes, or its connection is cut. The server waits for Sync, and keeps the row, for ever
 
 A request of the simple query protocol is one message, with any number of statements and their values as literals. Until its last
-byte has arrived, nothing of it runs, and the timer of an open transaction goes on.
+byte has arrived, nothing of it runs, and the timer of an open transaction goes on. This needs no special right, and also holds
+behind PgBouncer. It rules out libpq's pipeline mode and psycopg's `executemany`, which use the extended protocol.
 
 psycopg2 knows only the simple protocol. This module holds psycopg 3 to it for the statements that SQLAlchemy executes, and
 `pipeline.py` does so for the queued ones. `poolers.build_delivery_timeout` covers a response that the client does not read.

@@ -7,6 +7,8 @@ A thread uses one connection at a time, also while it checks the tables. So `?ma
     renewals            1   1   1   2   2
     calls               1   2   6   6   8     the sweep and an index build count as calls
 
+Renewals get a quarter of the connections that are not for notifications, but one to eight. Calls get up to eight of the rest.
+
 Invariants under a limit:
 * The pool has exactly one connection for each thread, so a renewal never waits for one. `Database` keeps some outside the pool,
   but a thread takes or returns those before it asks the pool.

@@ -34,6 +34,7 @@ GROUP_PREFIX: Final = "!group-"
 _SEPARATOR: Final = "!"
 """The character before each flag. The id of a client's session cannot contain it."""
 _FLOOR_PREFIX: Final = "floor="
+"""The start of the flag of a forced hold, `!floor=N`. Resources should refuse writes below the token N."""
 
 NO_FLAGS: Final = ""
 """The `session` of an ended hold that has no flag and no longer names its holder."""

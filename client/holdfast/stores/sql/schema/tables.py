@@ -8,6 +8,7 @@ Before you store something new:
   without clearing a new field of its row, which then seems to describe their hold. Store the hold's token in the field, and
   ignore the field if the row has another token, as `rows/details.py` does.
 * A new column or table is added by `migration.py`, before a client's first call. No statement has to work without it.
+  A new column must be nullable. The schema version is the same in every release.
 
 Many columns have a second meaning, which needed no DDL. Only these modules spell their values:
 

@@ -5,6 +5,9 @@ copies, and both can acquire the same lock. A path that may not be unique is the
 after its files were removed or replaced.
 
 Only names and inodes are read. Opening and closing the file here would drop SQLite's locks on it.
+
+A symbolic link to the file is safe, but a second hard link is refused. SQLite removes the `-wal` and `-shm` files when the last
+process closes the database.
 """
 
 from __future__ import annotations
