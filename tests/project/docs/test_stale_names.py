@@ -19,7 +19,7 @@ ALLOWED = {
     "Linux": "dirty_expire_centisecs ip_nonlocal_bind overcommit_memory",
     "systemd": "SyslogLevelPrefix UnsetEnvironment",
     "PostgreSQL": "csearch_path hot_standby_feedback pg_control_checkpoint synchronous_standby_names transaction_timeout",
-    "PostgreSQL's log": "auto_explain",
+    "PostgreSQL's log": "auto_explain log_min_error_statement",
     "MariaDB": "Handler_write idle_transaction_timeout innodb_snapshot_isolation",
     "advisory locks": "advisory_lock pg_advisory_lock pg_advisory_lock_shared",
     "PgBouncer": "connect_query ignore_startup_parameters query_timeout",
