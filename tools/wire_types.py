@@ -13,6 +13,8 @@ OpenAPI Generator's clients for Go and Java, which `make generated-clients` runs
 * Rules between fields stand under `then`, which validators apply and generators skip. Elsewhere they become union types.
 * A union of scalars is an `anyOf`, because a list of types loses its `format`.
 * A map in a union compiles only as a class, so it has a name and a placeholder field.
+
+A new detail of a refusal reaches the TypeScript client as a field of `error.problem`, unless wire_schemas.yaml omits it.
 """
 
 from __future__ import annotations

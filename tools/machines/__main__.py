@@ -7,6 +7,9 @@ It needs root, Linux 5.14 or later, debootstrap, nft, micromamba, a Debian mirro
 It changes no setting of the host, and removes all that it created, except the folder of --base.
 The machines share the host's kernel, and are no security boundary. Their disks skip every sync, so durability is not tested.
 
+The machines run Debian 12 in Linux namespaces, with systemd as PID 1, and a failure prints their journals. They use only version 2
+of control groups, which is tested on a host with the hybrid layout, but not on one with the unified layout.
+
 The exit code is 0 if every stage passed, 1 if one failed, 2 if the host lacks something, and 130 after an interruption.
 """
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history import History
 
 COUNT: Final = 2
+"""The number of older clients that `--beside` adds. They use the same keys as the current ones."""
 NAME_PREFIX: Final = "old"
 WORKLOADS: Final = (LOCK_TYPES, "many-keys", LONG_LIVED)
 """The workloads that may have older clients."""

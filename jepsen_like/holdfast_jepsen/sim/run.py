@@ -4,6 +4,9 @@ After a warm-up, a run has three phases: the faults, the heal, and the final che
 every key within `FINAL_CHECK_TIMEOUT`, which shows that old leases have ended and the cluster serves again. A run is `valid` only
 if every checker passes and the run was meaningful: faults hit a cluster that had a leader, and operations completed during and
 after them.
+
+A cluster has three or five nodes, and its faults usually last `FAULT_SECONDS` at pace 1. An unexpected exception or a livelock
+makes a run invalid too.
 """
 
 from __future__ import annotations

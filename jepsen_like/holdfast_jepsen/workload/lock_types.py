@@ -1,4 +1,7 @@
-"""The workload in which writers, readers and the holders of a semaphore contend for the same few keys, with mixed TTLs."""
+"""The workload in which writers, readers and the holders of a semaphore contend for the same few keys, with mixed TTLs.
+
+The TTLs range from 1 to 2.5 s. Some requests are for two keys, and the fault `force` adds forced releases.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A store that goes back can strand a hold or a wait only in a session that outlives the event. So each process keeps one client,
 whose lease exceeds the restart of a database server. The holds are short, so that many end within the lost seconds.
+
+The callers take one or two keys, shared locks and permits, use their own `ttl`, force their holds and cancel their waits. On SQL,
+they also call `once` and `payment`.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
 
 LONG_LIVED: Final = "long-lived"
 LEASE_MS: Final = 15_000
+"""The lease of each client, which outlasts the restart of a server."""
 PARAMETERS: Final = WorkloadParameters(
     LONG_LIVED,
     clients=4,

@@ -9,6 +9,8 @@ A node may believe that it leads while another already does:
 So the host reads first, and uses what it has read only when a quorum has acknowledged an append that was built after the read.
 Those voters were still in the leader's term, so no later leader existed at the time of the read. No clock decides that: an
 append's stamp serves only as a sequence number.
+
+Other linearizable reads go through the log, as a `Barrier` operation.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ There is one rule. A leader hands over when its followers commit without it, and
 time is the age of a sync that has outlasted the configured election timeout, or else the typical sync of a disk that counts as slow
 (`sync_history`). The followers' time is the slowest recent commit, so disks that are equally or randomly slow cause no transfer.
 
-Neither figure grows with this node's backed-off timeouts. Until the transfer, clients are served at the speed of the followers.
+Neither figure grows with this node's backed-off timeouts. Until the transfer, clients are served at the speed of the followers,
+but the cluster cannot keep that speed if it loses another node.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ state.
 
 Consecutive configurations differ by one node, so their quorums overlap (Raft thesis, 4.1). `reconfiguration` decides
 when a change is safe.
+
+Until the log has a membership entry, the file `peers` keeps the initial members, so editing cluster.yml cannot change the quorum.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ The payload of such a snapshot begins with the manifest, so the payload's SHA-25
 restore. A copy of the directory then gets a `DAMAGE_FILE`, which tells the state machine to rebuild the history in that copy.
 
 Files that RocksDB can recreate (see `AttachedFile.has_data`) are never verified or copied. A transfer sends filler for them.
+
+Every start and every snapshot checks for missing and truncated files. Transfers, backups and scrubs verify each SHA-256.
 """
 
 from __future__ import annotations

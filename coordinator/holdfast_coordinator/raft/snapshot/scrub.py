@@ -8,6 +8,8 @@ page cache, and large files are read in a thread.
 * During a repair the attachments are verified repeatedly at full speed, and the node resumes if they are intact.
 * The snapshot file, the journal and the small files are compared with what the node has written. It has a copy of each, so it
   rewrites a damaged one by itself. This part also runs during a repair.
+
+The small files are `vote`, `identity.json`, `boot`, `peers`, `members`, `runs`, `limits` and `initial-limits`.
 """
 
 from __future__ import annotations

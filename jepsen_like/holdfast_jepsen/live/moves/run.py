@@ -6,6 +6,7 @@
     after    the forgotten worker still gets messages, which the source must refuse. In some seeds, a worker of the target is killed
     finish   every order is delivered again to the target, and an operator resolves the keys in doubt from the provider's records
 
+An ordinary order is published twice at first, and so is delivered at least three times.
 `checker/moves.py` then judges the locks, and `checker/payments.py` the money.
 """
 

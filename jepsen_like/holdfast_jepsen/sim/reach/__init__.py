@@ -1,7 +1,10 @@
 """Coverage goals for the simulator: rare situations that runs must reach, and preset run options (scenarios) that provoke them.
 
-There is one module for each area of the product. Any `SEEDS_PER_ROUND` consecutive seeds cover every scenario. The scenarios are
-assigned to the even seeds first, and then to the last odd seeds of a round. All other seeds make their choices at random.
+There is one module for each area of the product. Random faults seldom reach some situations on which safety depends, such as
+Figure 8 of the Raft paper, so most seeds run a scenario.
+
+Any `SEEDS_PER_ROUND` consecutive seeds cover every scenario. The scenarios are assigned to the even seeds first, and then to the
+last odd seeds of a round. All other seeds make their choices at random.
 
 The gate requires only that each default seed is valid. `make sim` and the release tier also require that these seeds together
 reach every situation, because an unrelated change can move a situation to other seeds. They reach 80 % of the branches that

@@ -12,7 +12,10 @@ ONCE: Final = "once"
 PAYMENT: Final = "payment"
 """The name of the workload that is `ONCE` with a `payment` handler, and with outcomes that change. It needs format level 9."""
 WITH_OPERATOR: Final = "once-with-operator"
-"""The name of the workload that uses only the options of format level 5, and leaves doubt to redelivery and an operator."""
+"""The name of the workload that uses only the options of format level 5, and leaves doubt to redelivery and an operator.
+
+Its provider may execute a request arbitrarily late. The checker counts such charges without failing.
+"""
 CONTROL: Final = "lock-and-complete"
 """The name of the control workload, whose handler uses only `lock` and `complete`. Its runs must be invalid."""
 UNVERIFIED: Final = "once-without-verify"
