@@ -20,6 +20,7 @@ operation; both need the field too. A new field of a response needs a default, b
 * A detail in a refusal, such as `queue_length`, goes into `ProblemBody` (`views.py`). A node sets it in `problems.py`, SQL in
   `stores/base.py` (where `convert_table_refusal` copies only the fields that it names), and Redis in the table `more` of
   `stores/redis/scripts.py`. `results/refusals.py` passes it to its exception. Test it on a repeated request too.
+  Transcripts show it only if tests/table/test_transcripts.py prints it.
 * The lock table stores the refusals of acquires. So a detail that does not follow from the fields of `Refused` needs a new
   field there and in the reference model, set only from a new format level on. Without its encoding in
   `table/refused_acquires.py`, a retry or a restarted node loses it. SQL and Redis store the whole response.

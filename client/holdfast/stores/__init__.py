@@ -7,12 +7,14 @@ cluster's own lock table in-process. All stores therefore share the client's ses
 lists their guarantees. `sql/` and `redis/` need extras, so `address.py` imports them on demand.
 
 A new SQL database needs only a dialect (`sql/dialect/`). To add any other store, with `redis/store.py` as the model:
-1. Subclass `Store` (`transport.py`), whose docstrings are the contract. `waiting.py` has the loop of a waiting acquire.
+1. Subclass `Store` (`transport.py`), whose docstrings are the contract. `waiting.py` has the loop of a waiting acquire, and
+   `base.py` builds the grants, views and refusals.
 2. Declare its guarantees in `capabilities.py`, with `calls=SupportedOperations.LOCKS`, add them to `ALL`, and run `make generate`.
 3. In `address.py`, add it to `_parse_address_text`, `EXAMPLES` and `create_store_transport`, which takes an unknown store for SQL.
    Import it only there. In pyproject.toml, make its driver an extra, and extend the import contract for drivers.
 4. In tests/conformance, add it to each `STORES` that has `redis`, with a fixture like `redis_url`. A store with a server also
-   belongs in `NEEDS`, `NETWORKED` and the test kit's `REQUIREMENTS`. Begin with `test_locks.py`.
+   belongs in `NEEDS`, `NETWORKED` and the test kit's `REQUIREMENTS`. Begin with `test_locks.py`. Its first tests need only
+   sessions, `acquire` and `release`; those of waiting also need `read_lock` to report the queue.
 
 For `once` and `payment`, with `sql/store.py` as the model:
 1. Store `request.attempt` atomically with the grant, and refuse closed keys. A release and the end of a session must close the

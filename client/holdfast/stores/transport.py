@@ -183,7 +183,11 @@ class Store(ABC):
         """Close the store's connections and threads."""
 
     async def run_record_call(self, call: Operation | Request) -> Any:
-        """Run a call that reads or changes the records of `once`. A store that keeps none raises `Unsuitable`."""
+        """Run a call that reads or changes the records of `once`. A store that keeps none raises `Unsuitable`.
+
+        Each call has its own type of result, such as `Marked` for `MarkAttempt`; `SqlStore.run_record_call` shows them all.
+        tests/conformance/test_seals.py shows what the seal of a `ChangeMove` must refuse.
+        """
         self._refuse_records(
             next(why for kind, why in _RECORD_CALLS.items() if isinstance(call, kind))
         )

@@ -10,6 +10,7 @@ To add a database (one that shares a dialect of SQLAlchemy, as MariaDB does, nee
    the column types too: keys must compare and sort by their bytes.
 3. Declare its capabilities, scheme and driver as for any store (`stores/__init__.py`), and add it to `SQL_STORES`,
    `runtime/extras.py`, each `STORES` of tests/conformance that has `postgres`, and tests/stores/sql/test_against_table.py.
+   Teach the test of full result storage how to fill it.
 4. Test each way to restore it or fail it over, as tests/conformance/test_mysql_losses.py does; the common suite does not.
 
 The guards, the ledger, the watching of transactions and `holdfast sql-schema` each have SQL of their own for each database.
