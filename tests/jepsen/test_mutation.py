@@ -219,7 +219,7 @@ def test_simulation_detects_a_harmful_mutant_and_passes_an_equivalent_mutant(
     simulate = detectors._simulate
     monkeypatch.setattr(detectors, "_simulate", lambda _: simulate("1"))  # a short run
     wanted = {
-        "if occupant is not None and (can_share_or_recover_key(occupant, terms)):": "client/holdfast/table/table.py",
+        "if occupant is not None and (can_share_or_recover_key(state, occupant, terms)):": "client/holdfast/table/table.py",
         "_checkpoints_of(checkpoints, keys) if True else (),": "client/holdfast/table/table.py",
     }
     mutants = {}
