@@ -18,7 +18,7 @@ functions and under `TYPE_CHECKING`. `lint-imports` and tests/client/test_import
 | `dialect/` | what a database must provide |
 | `losses/` | the evidence of lost data: the marker, witnesses and scans |
 | `schema/` | the tables, their creation and migration, and the statements that all databases share |
-| `connections/` | deadlines, pipelines and the drivers' errors, without knowledge of any table |
+| `connections/` | engines, deadlines, pipelines and the drivers' errors, without knowledge of any table |
 
 The ledger may use any module that does not lead to `schema/tables.py`. So that it can, no `__init__.py` here imports a module.
 

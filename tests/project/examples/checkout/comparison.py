@@ -54,9 +54,9 @@ RESULTS = {
         "database connections of four slow checkouts": ["4", "4", "8 or more"],
         "Holdfast uses a cluster, which is unreachable": ["paid", "paid", "pending"],
     },
-    # "correct" means that the webhook, the sweep and the reconciler bring the books into agreement with the provider. The designs
-    # tie because each webhook makes a new lookup, and `book` never returns to an earlier state. In the one other row, the
-    # reconciler keeps looking up a payment whose answer has changed; the other designs could do so with a flag for the sweep.
+    # "correct" means that the webhook, the sweep and the reconciler bring the order and the books into agreement with the provider.
+    # The designs tie because each webhook makes a new lookup, and `book` never returns to an earlier state. In the one other
+    # row, the reconciler keeps looking up a payment whose answer has changed; the others could do so with a flag for the sweep.
     # All three need the recheck anyway.
     "Late outcomes and reversals": {
         "a debit succeeds later; webhook lost": ["correct", "correct", "correct"],
