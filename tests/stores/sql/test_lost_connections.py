@@ -27,7 +27,7 @@ END_OWN_CONNECTION = {
         pytest.param("mariadb_url", marks=pytest.mark.needs("mariadb_server")),
     ],
 )
-def test_lost_connection_closes_the_idle_ones_and_leaks_none_that_is_in_use(request, server, limit):
+def test_after_a_lost_connection_no_other_is_reused_or_leaked(request, server, limit):
     address = parse_store_address(request.getfixturevalue(server) + limit)
     is_open = {}
 
@@ -40,5 +40,9 @@ def test_lost_connection_closes_the_idle_ones_and_leaks_none_that_is_in_use(requ
             with pytest.raises(sa.exc.DBAPIError):
                 list(pipeline.send(lost, sa.text(END_OWN_CONNECTION[server]), {}))
             assert list(is_open.values()) == [True, False, False]
+        with engine.connect(), engine.connect(), engine.connect():
+            assert list(is_open.values()) == [False, False, False, True, True, True]
+        with engine.connect():  # the new ones are reused
+            assert len(is_open) == 6
 
-    assert list(is_open.values()) == [False, False, False]
+    assert not any(is_open.values())

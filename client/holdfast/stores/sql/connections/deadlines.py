@@ -59,11 +59,21 @@ DEADLINE_OPTION: Final = "holdfast_deadline"
 class SocketWatch:
     """The deadline of one connection's socket. Each `with` block is a round trip."""
 
-    __slots__ = ("_depth", "_socket", "_ticks_left", "has_expired", "seconds", "thread")
+    __slots__ = (
+        "_depth",
+        "_socket",
+        "_ticks_left",
+        "has_expired",
+        "is_retired",
+        "seconds",
+        "thread",
+    )
 
     def __init__(self, descriptor: int, seconds: float) -> None:
         self.seconds = seconds
         self.has_expired = False
+        self.is_retired = False
+        """Whether another connection of the pool was lost while this one was open."""
         self.thread = threading.get_ident()
         """The thread that has opened the connection, or last taken it from the pool."""
         self._socket = _socket.socket(
@@ -193,6 +203,12 @@ class DeadlineEnforcer:
         own = self._own.get()
         _close_idle(own, list(own.idle.copy()))
 
+    def retire_connections(self) -> None:
+        """Reuse none of the present connections, which may lead to a former primary. Those in use can finish their work."""
+        for watch in self._own.get().watches.copy().values():
+            watch.is_retired = True
+        self.close_idle_connections()
+
     def _wrap_statement(self, execute: Callable[..., None]) -> Callable[..., None]:
         def with_deadline(cursor: Any, *arguments: Any, **named: Any) -> None:
             context = named.get("context", arguments[-1])
@@ -239,6 +255,9 @@ class DeadlineEnforcer:
             watch.thread = threading.get_ident()
         if (setup := entry.info.pop(self, None)) is not None:
             setup.__exit__(None, None, None)
+        elif watch is not None and watch.is_retired:
+            # The pool connects anew. It does so only once, which is why a first use is never refused.
+            raise DisconnectionError("the connection is older than the loss of another")
 
     def _on_return(self, connection: object, entry: ConnectionPoolEntry) -> None:
         own = self._own.get()

@@ -148,16 +148,16 @@ def find_row_maker(columns: tuple[tuple[Any, ...], ...]) -> Callable[[Sequence[A
 
 
 def discard_connections(connection: Connection, cause: Exception | None) -> None:
-    """Close a broken connection, and the idle ones of its pool, which are probably broken too.
+    """Close a broken connection, and retire the others of its pool, which are probably broken too.
 
     `Engine.dispose` would replace the pool. Nobody would then count or close the connections that are in use.
     """
     connection.invalidate(cause)
-    connection.engine.get_execution_options()[ENFORCER_OPTION].close_idle_connections()
+    connection.engine.get_execution_options()[ENFORCER_OPTION].retire_connections()
 
 
 def wrap_error(connection: Connection, cause: Exception, *, is_disconnect: bool) -> DBAPIError:
-    """Wrap a driver error in SQLAlchemy's `DBAPIError`. After a disconnect, also discard the connection and all idle ones."""
+    """Wrap a driver error in SQLAlchemy's `DBAPIError`. After a disconnect, also discard the pool's connections."""
     driver = connection.dialect.loaded_dbapi
     if is_disconnect:
         discard_connections(connection, cause)
