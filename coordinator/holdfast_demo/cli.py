@@ -21,8 +21,8 @@ DEMO_WORKERS_MAX: Final = 64
     type=EXISTING_FILE,
     help="The payment messages: JSON Lines or CSV with payment_id, customer, action, amount, currency and optionally refund_id. "
     "A JSON array works too. Amounts are in minor units. Refunds of one payment without a refund_id count as duplicates. "
-    "The customers test-declined, test-pending, test-pending-fails, test-bounced and test-in-doubt work like a provider's test cards. "
-    "Default: a sample in which every message arrives twice.",
+    "The customers test-declined, test-pending, test-pending-fails, test-bounced and test-in-doubt work like a provider's test "
+    "cards. Default: a sample in which every message arrives twice.",
 )
 @click.option(
     "--workers",

@@ -185,8 +185,9 @@ def _cut_at(point, target, run_victim, run_successor):
             victim = thread.submit(run_victim, relay, name)
             try:
                 block_until(
-                    lambda: relay.cut_after or victim.done(), seconds_max=VICTIM_SECONDS_MAX
-                )  # noqa: B023 - called at once
+                    lambda: relay.cut_after or victim.done(),  # noqa: B023 - called at once
+                    seconds_max=VICTIM_SECONDS_MAX,
+                )
                 if relay.cut_after:
                     run_successor(name)
                     return True

@@ -1,4 +1,4 @@
-"""A sequential model of the Redis commands that Holdfast serves, written from the Redis manual and docs/guide/redis-port.md#commands.
+"""A sequential model of the Redis commands that Holdfast serves, written from the Redis manual and docs/guide/redis-port.md.
 
 Replies are plain values: text, integers, None, lists, and `Failure`. Listings are sorted. Arguments are assumed to be well-formed.
 """

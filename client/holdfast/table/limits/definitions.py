@@ -144,7 +144,8 @@ class Limits:
     """Maximum keys in doubt, pending or delayed, in memory. At the limit, new attempts and `on_unclean` locks are refused.
     Kept arguments may take 256 bytes times this number.
 
-    They may always take 1 MiB. At that limit, only calls that keep arguments are refused. The reported usage is the higher of the two.
+    They may always take 1 MiB. At that limit, only calls that keep arguments are refused. The reported usage is the higher of
+    the two.
     """
     unclean_max: int = 10_000_000
     """Maximum keys whose unresolved unclean end is retained, on disk. At the limit, the oldest is dropped."""
