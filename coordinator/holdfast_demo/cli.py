@@ -21,8 +21,7 @@ DEMO_WORKERS_MAX: Final = 64
     type=EXISTING_FILE,
     help="The payment messages: JSON Lines or CSV with payment_id, customer, action, amount, currency and optionally refund_id. "
     "A JSON array works too. Amounts are in minor units. Refunds of one payment without a refund_id count as duplicates. "
-    "The customers test-declined, test-pending, test-pending-fails, test-bounced and test-in-doubt work like a provider's test "
-    "cards. Default: a sample in which every message arrives twice.",
+    "Default: a sample in which every message arrives twice.",
 )
 @click.option(
     "--workers",
@@ -61,6 +60,11 @@ def demo(as_json: bool, **options: Any) -> None:
     charging, declines, forgets idempotency keys, and leaves charges pending or bounces them. Webhooks and messages get
     lost. Handlers raise, are cancelled and get SIGTERM at every step. The leader is killed, and one worker is frozen
     past its lease.
+
+    \b
+    In a file of messages, these customers work like a provider's test cards:
+      test-declined  test-pending  test-pending-fails  test-bounced
+      test-in-doubt
 
     \b
     Exit codes:
