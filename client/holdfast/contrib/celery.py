@@ -93,7 +93,7 @@ __all__ = ["PENDING_STATE", "LockedTask", "OnceTask", "client_of"]
 ATTEMPTS_MAX: Final = 100
 """Default limit on requeues of a task whose key is held: at most about 90 minutes of backoff."""
 RETRY_SECONDS_MIN: Final = 1
-"""Initial requeue backoff, doubled on each attempt and jittered so that tasks do not collide again."""
+"""Shortest requeue backoff. Its upper bound doubles on each attempt, and it is jittered so that tasks do not collide again."""
 RETRY_SECONDS_MAX: Final = 60
 """Maximum requeue backoff, and thus the longest that a task waits after its key becomes free."""
 
@@ -174,13 +174,21 @@ def client_of(app: Celery) -> holdfast.Client:
 
 
 def _choose_backoff(requeues: int) -> int:
-    """Return the seconds for which a task that was requeued `requeues` times waits next."""
-    return get_exponential_backoff_interval(
+    """Return the seconds for which a task that was requeued `requeues` times waits next.
+
+    Celery's jitter alone can give 0, which may leave a finished task in the state RETRY for ever:
+
+        time 0  worker A publishes the task again
+        time 1  worker B runs it, and stores SUCCESS
+        time 2  worker A stores RETRY
+    """
+    jittered = get_exponential_backoff_interval(
         factor=RETRY_SECONDS_MIN,
         retries=min(requeues, DOUBLINGS_MAX),
         maximum=RETRY_SECONDS_MAX,
         full_jitter=True,
     )
+    return max(RETRY_SECONDS_MIN, jittered)
 
 
 def _is_loss_after_commit(error: object) -> bool:

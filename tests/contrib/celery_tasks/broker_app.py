@@ -18,7 +18,7 @@ from holdfast.contrib import celery as contrib
 # A delay of 3 s is dead-lettered from the queue for 2 s into the queue for 1 s. RabbitMQ sees a cycle only if an earlier delay has
 # left the latter in `x-death`, so the delays are fixed.
 DELAYS = {0: 1, 1: 0, 2: 3}
-contrib.get_exponential_backoff_interval = lambda retries, **_: DELAYS.get(retries, 1)
+contrib._choose_backoff = lambda requeues: DELAYS.get(requeues, 1)
 reports = Redis.from_url(os.environ["REPORTS_URL"])
 settings = json.loads(os.environ["APP_SETTINGS"])
 exchange_type = "topic" if settings["broker_url"].startswith("amqp") else "direct"

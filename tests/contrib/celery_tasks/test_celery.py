@@ -297,3 +297,9 @@ def test_missing_holdfast_address_raises_improperly_configured(app: Celery) -> N
     with pytest.raises(ImproperlyConfigured, match="holdfast_address"):
         client_of(bare)
     assert client_of(app) is client_of(app)
+
+
+@pytest.mark.parametrize("requeues", [0, 1, 100])
+def test_requeue_is_never_immediate_even_at_the_lowest_jitter(requeues, monkeypatch):
+    monkeypatch.setattr("random.randrange", lambda _stop: 0)
+    assert contrib._choose_backoff(requeues) == 1
