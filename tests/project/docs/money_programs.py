@@ -46,7 +46,7 @@ def read_page(page: str) -> str:
 
 def run_in_shop(program: str) -> None:
     """Run a program of this folder with the modules of examples/oscar. A process can load only one Django project."""
-    paths = [str(ROOT / "examples" / "oscar"), os.environ.get("PYTHONPATH")]
+    paths = [str(ROOT / "examples" / "oscar"), str(ROOT / "tests"), os.environ.get("PYTHONPATH")]
     done = subprocess.run(  # noqa: S603 - the test's own program
         [sys.executable, Path(__file__).with_name(program)],
         env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))},

@@ -29,7 +29,7 @@ ALLOWED = {
     "Redis clients": "DisableCache LockNotOwnedError PUB_SUB_LOCK",
     "Redisson": "RFairLock RFencedLock RReadWriteLock RSemaphore",
     "payment providers": "api_request_key order_id reference_id PaypalServersdkClient",
-    "placeholders": "CONTROL_FILE GATE_FD LINK_FD Locked OLDER_CHECKOUT cli/commands/NAME.py pay.py shop_owner",
+    "placeholders": "CONTROL_FILE GATE_FD LINK_FD LOOKUP_MS Locked OLDER_CHECKOUT cli/commands/NAME.py pay.py shop_owner",
     "programs that the reader saves": "stand_ins.py",
 }
 """Names that belong to other software, or stand for a value of the reader's."""

@@ -118,7 +118,8 @@ async def test_documented_metrics_match_exported_metrics(serve, node):
     listed = (
         Path(__file__).parents[4] / page
     ).read_text()  # also lists the client library's metrics
-    assert set(re.findall(r"^\| `holdfast_(?!client_|fence_)(\w+)", listed, re.MULTILINE)) == shown
+    heads = " ".join(re.findall(r"^\* (`holdfast_.*?): ", listed, re.MULTILINE))
+    assert set(re.findall(r"`holdfast_(?!client_|fence_)(\w+)", heads)) == shown
 
 
 async def test_metrics_count_requests_without_exposing_lock_keys(serve, node):
