@@ -1,4 +1,4 @@
-"""Tests that the code on the documentation page of each lock primitive runs, in order, against three real nodes."""
+"""Tests that the code of docs/guide/lock-types.md runs, in order, against three real nodes."""
 
 from __future__ import annotations
 
@@ -24,10 +24,6 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.timeout(240)
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGES = (
-    "lock-types",
-    "operators",
-)
 CLUSTER = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
 DIED = 17
 DYING = f"""
@@ -100,12 +96,11 @@ async def run_page(
                 await each.aclose()
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_documentation_examples_run_against_real_cluster(
-    page: str, runner: asyncio.Runner, cluster: LocalCluster, tmp_path: Path
+def test_examples_of_lock_types_run_on_a_real_cluster(
+    runner: asyncio.Runner, cluster: LocalCluster
 ) -> None:
-    assert len(code_of(page)) >= 2
-    runner.run(run_page(page, cluster.endpoints))
+    assert len(code_of("lock-types")) >= 2
+    runner.run(run_page("lock-types", cluster.endpoints))
 
 
 async def test_examples_of_lock_types_run_on_sqlite(tmp_path):

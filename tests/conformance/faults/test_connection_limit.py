@@ -17,7 +17,7 @@ import holdfast
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import reads
-from holdfast.stores.sql.connections import deadlines
+from holdfast.stores.sql.connections import deadlines, prebuilt
 from holdfast.stores.sql.runner import database
 from holdfast_ledger import AsyncLedger
 from kit.proxy import Proxy
@@ -68,18 +68,18 @@ async def test_mixed_load_stays_within_the_limit(address, clients, count, open_c
     assert 2 <= max(open_counts) <= count
 
 
-def test_connection_in_use_still_counts_after_its_pool_was_discarded(address, open_counts):
+def test_connection_in_use_still_counts_after_another_was_lost(address, open_counts):
     parsed = parse_store_address(limit(address, 3))
     with contextlib.closing(database.Database(parsed)) as opened:
         threads = opened.budget.calls + opened.budget.renewals
-        with opened.engine.connect():
-            opened.engine.dispose()  # as when another connection is lost
+        with opened.engine.connect(), opened.engine.connect() as lost:
+            prebuilt.discard_connections(lost, None)
         with contextlib.ExitStack() as stack:
             drivers = [
                 stack.enter_context(opened.engine.connect()).connection.dbapi_connection
                 for _ in range(threads)
             ]
-    assert len(open_counts) == threads
+    assert max(open_counts) == threads
     assert all(
         each.closed if isinstance(each, psycopg.Connection) else not each.open for each in drivers
     )
