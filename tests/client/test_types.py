@@ -33,6 +33,7 @@ def pyright(*arguments: str, cwd: Path = ROOT) -> dict[str, Any]:
     return answer
 
 
+@pytest.mark.release
 @pytest.mark.timeout(180)
 @pytest.mark.usefixtures("external_programs")
 def test_every_public_symbol_has_a_known_type() -> None:

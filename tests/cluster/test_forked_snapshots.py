@@ -134,6 +134,7 @@ async def test_snapshots_under_load_with_tls_survive_a_kill_of_all_nodes(tmp_pat
     await check_snapshots(WarningCluster, tmp_path)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("sandbox")
 async def test_snapshots_in_the_units_sandbox_survive_a_kill_of_all_nodes(tmp_path: Path) -> None:
     await check_snapshots(SandboxedCluster, tmp_path)

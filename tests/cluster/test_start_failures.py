@@ -126,6 +126,7 @@ class FillingDisk:
         return change_or_fail
 
 
+@pytest.mark.sampled("number", "is_first_start")
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT], ids=errno.errorcode.get)
 @pytest.mark.parametrize("is_first_start", [True, False])

@@ -75,6 +75,7 @@ async def provoke_refusal_of_short_wait(client: holdfast.AsyncClient, session: s
         await asyncio.gather(*calls, return_exceptions=True)
 
 
+@pytest.mark.release
 async def test_tenant_flooding_acquires_does_not_starve_other_tenant(
     new_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

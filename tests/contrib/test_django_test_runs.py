@@ -120,6 +120,7 @@ def test_parallel_run_copies_and_drops_its_databases(tmp_path, postgres_url, sta
     assert list_test_databases(postgres_url) == []
 
 
+@pytest.mark.release
 def test_parallel_run_passes_on_the_copies_of_a_kept_database(tmp_path, postgres_url):
     create_project(tmp_path, postgres_url, TEST={"NAME": f"ci_{make_url(postgres_url).database}"})
     run_python(tmp_path, "manage.py", "fork", "test", "--keepdb", "-k", "test_command")
@@ -134,6 +135,7 @@ def test_pytest_django_drops_a_test_database_with_a_chosen_name(tmp_path, postgr
     assert list_test_databases(postgres_url) == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [1, 2])
 def test_run_on_mariadb_ends_without_a_complaint(
     tmp_path, mariadb_server, mariadb_url, monkeypatch, workers

@@ -581,7 +581,9 @@ def list_ticks(trigger: CronTrigger, first: datetime, last: datetime, *edits) ->
     return list(ticks.values())
 
 
-@pytest.mark.parametrize("zone", ZONES)
+@pytest.mark.parametrize(
+    "zone", [*ZONES[:2], *(pytest.param(each, marks=pytest.mark.release) for each in ZONES[2:])]
+)
 def test_daily_job_has_one_key_for_each_day_of_a_year(zone: str) -> None:
     for at in map(time.fromisoformat, TIMES):
         expected = [datetime.combine(day, at, ZoneInfo(zone)).astimezone(UTC) for day in DAYS]

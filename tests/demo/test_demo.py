@@ -97,6 +97,7 @@ def kill_running_workers(demo: asyncio.subprocess.Process, folder: Path) -> None
                 os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("node_processes")
 async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> None:
     demo = await start(tmp_path)

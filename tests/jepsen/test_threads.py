@@ -129,6 +129,7 @@ def test_thread_interleaving_is_deterministic_per_seed():
     assert [run_seed(seed) for seed in range(8)] == [run_seed(seed) for seed in range(8)]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *TRANSACTION_SEEDS[:3]])
 def test_command_repeats_a_seed_as_it_runs_after_others(seed):

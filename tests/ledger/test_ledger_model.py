@@ -121,7 +121,12 @@ class LedgerModel(RuleBasedStateMachine):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "target",
-    ["sqlite", pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))],
+    [
+        "sqlite",
+        pytest.param(
+            "postgresql", marks=[pytest.mark.needs("postgres_server"), pytest.mark.release]
+        ),
+    ],
     indirect=True,
 )
 def test_ledger_matches_reference_model(target: str) -> None:

@@ -355,5 +355,6 @@ def test_handler_that_follows_the_remedy_passes(client, shop):
     shop(is_mended=True).check(client)
 
 
+@pytest.mark.release
 def test_refund_that_is_booked_before_its_request_passes(hf):
     RefundShop(is_mended=True).check(hf)

@@ -116,6 +116,7 @@ def credit_and_swallow_errors(database):
         credit_atomically(database)
 
 
+@pytest.mark.release
 def test_booking_in_one_transaction_passes_and_leaves_no_profile_function(database):
     check(database, credit_atomically)
     assert sys.getprofile() is None

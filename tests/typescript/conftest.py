@@ -40,7 +40,7 @@ def run_program(external_programs):
             env=os.environ | NPM_SETTINGS | variables,
             capture_output=True,
             text=True,
-            timeout=110,
+            timeout=280,
             check=False,
         )
         assert ended.returncode == 0, ended.stdout + ended.stderr

@@ -20,6 +20,7 @@ def test_guide_handler_charges_once_and_books_what_the_provider_holds(
     assert run_program(project, "node", "search.mjs", HOLDFAST_ENDPOINTS=endpoint) == "189 cases\n"
 
 
+@pytest.mark.release
 @pytest.mark.sampled("mistake")
 @pytest.mark.parametrize("mistake", MISTAKES)
 async def test_search_finds_a_planted_mistake(project, run_program, new_cluster, tmp_path, mistake):

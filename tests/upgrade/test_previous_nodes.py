@@ -65,6 +65,7 @@ async def test_cluster_of_the_previous_release_upgrades_node_by_node_and_loses_n
     assert not any("older release" in cluster.log(name) for name in cluster.names)
 
 
+@pytest.mark.release
 async def test_upgraded_nodes_lead_a_previous_one_and_go_back_while_the_level_is_pinned(
     new_prefixed_cluster, checkout
 ):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled("address", per_file=True)]
 
 PROGRAM = Path(__file__).with_name("frozen_program.py")
 CYTHON_WARNING = "ignore::RuntimeWarning:importlib._bootstrap"

@@ -19,6 +19,7 @@ def on_server(server: str, before: str) -> object:
     return pytest.param(f"{server}_url", before, marks=pytest.mark.needs(f"{server}_server"))
 
 
+@pytest.mark.sampled("address", "before")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("address", "before"),

@@ -27,6 +27,7 @@ def move_node(cluster: LocalCluster, name: str, epoch: int) -> None:
     cluster._http[name], cluster._raft[name] = http, raft
 
 
+@pytest.mark.release
 async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(
     new_cluster: ClusterFactory,
 ) -> None:

@@ -232,6 +232,7 @@ def test_lost_lock_commits_nothing_and_invites_no_retry(
     assert site.read_balance() == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "edits", [(), (STORE_IN_DATABASE,)], ids=["unchanged", "store_in_database"]
 )

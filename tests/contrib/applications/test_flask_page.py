@@ -222,6 +222,7 @@ def test_bonus_in_doubt_is_logged_and_not_called_busy(sqlite_url: str, start, ca
     assert "is in doubt" in caplog.text
 
 
+@pytest.mark.release
 def test_tests_of_the_page_pass_on_a_server(sqlalchemy_url: str, tmp_path: Path) -> None:
     output = run_tests_of_page(PAGE, tmp_path, PATIENT, TEST_DATABASE_URL=sqlalchemy_url)
     assert "3 passed" in output

@@ -115,6 +115,7 @@ async def store_result(page: Page, button: str, result: str, outcome: str) -> No
     await dialog.get_by_role("button", name="Close").click()
 
 
+@pytest.mark.release
 async def test_operator_can_store_a_result_for_a_failed_run_once_job_and_then_correct_it(
     cluster, page
 ):
@@ -139,6 +140,7 @@ async def test_operator_can_store_a_result_for_a_failed_run_once_job_and_then_co
         assert holdfast.DAY < (await hf.read_lock("attempt")).closed.remaining <= 2 * holdfast.DAY
 
 
+@pytest.mark.release
 async def test_operator_can_mark_an_unlocked_key_completed_after_its_last_holder_failed(
     cluster, page
 ):
@@ -154,6 +156,7 @@ async def test_operator_can_mark_an_unlocked_key_completed_after_its_last_holder
     await expect(page.locator(".verdict")).to_contain_text("Done.")
 
 
+@pytest.mark.release
 async def test_operator_can_force_release_all_locks_of_a_session(cluster, scene, page):
     holder = await scene.program("runaway import")
     for number in range(7):
@@ -178,6 +181,7 @@ async def test_operator_can_transfer_leadership(cluster, page):
     await expect(leader.locator("strong")).not_to_have_text(before)
 
 
+@pytest.mark.release
 async def test_operator_can_find_and_force_release_a_lock_using_only_the_keyboard(
     cluster, scene, page
 ):

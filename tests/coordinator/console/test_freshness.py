@@ -44,6 +44,7 @@ async def open_screen(page, route):
     await page.evaluate("route => { location.hash = route }", route)
 
 
+@pytest.mark.release
 async def test_screens_keep_their_age_and_last_state_while_the_store_is_down(address, page):
     async with Workers(address) as workers, serve(address, can_change=True) as console:
         await workers.hold("the holder", "held")

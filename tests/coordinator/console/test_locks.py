@@ -58,6 +58,7 @@ async def test_markup_in_lock_name_is_rendered_as_text(cluster, scene, page):
     assert await page.evaluate(wider) == [0, 0]
 
 
+@pytest.mark.release
 async def test_console_lists_most_contended_lock_first_and_searches_ten_thousand_locks(
     cluster, scene, page
 ):
@@ -92,6 +93,7 @@ async def test_write_rejected_for_a_stale_fencing_token_is_shown_on_overview_and
     await expect(row).to_contain_text("late write refused")
 
 
+@pytest.mark.release
 async def test_lock_history_and_list_of_completed_keys_are_paginated(cluster, scene, page):
     holder = await scene.program("archivist")
     for number in range(16):

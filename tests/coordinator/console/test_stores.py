@@ -102,6 +102,7 @@ async def test_chain_leads_to_stuck_holder_and_force_grants_next_waiter(
         await check_sentences(page, store)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("store", keep_in_gate("sqlite", STORES))
 async def test_read_only_page_shows_deadlock_and_names_the_flag_in_place_of_buttons(
     store, address, page
@@ -209,6 +210,7 @@ async def test_long_hold_gets_the_advice_for_a_hang_although_nobody_waits(addres
         await expect(page.get_by_text("If this one hangs, stop it")).to_be_visible()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("store", STORES)
 async def test_dialog_says_that_force_ends_one_permit_but_all_readers(store, address, page):
     async with Workers(address) as workers, serve(address, can_change=True) as console:

@@ -164,6 +164,7 @@ async def test_endless_waiter_is_shown_without_a_deadline(site, page):
     await expect(queue.locator("th")).to_have_text(["Place", "Who", "Has waited"])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("store", keep_in_gate("cluster", BOTH_CONSOLES))
 async def test_all_of_150_permits_are_listed_and_the_last_can_be_ended(site, page):
     raw = Raw(await site.workers.connect("pool"))
@@ -207,6 +208,7 @@ async def test_frozen_holder_of_a_semaphore_is_marked_as_silent(site, page):
     assert ["silent for" in each for each in await rows.all_inner_texts()] == [False, True]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("store", keep_in_gate("cluster", [CLUSTER, *SQL_STORES]))
 async def test_blank_result_is_asked_for_again(site, page):
     client = await site.workers.connect("worker")

@@ -152,6 +152,7 @@ def test_checker_flags_a_lease_that_lacks_a_clock_drift_margin_or_is_renewed_lat
     script.assert_reports(violation)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "fault_seconds", "situation"),

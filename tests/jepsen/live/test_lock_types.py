@@ -23,6 +23,7 @@ ON_REDIS = ("--store", "redis", "--nemesis", "clients,force", "--time", "20")
 SERVERS = (pytest.param("postgresql", marks=pytest.mark.needs("postgres_server")), *BOTH)
 
 
+@pytest.mark.release
 def test_short_run_on_sqlite_beside_older_clients_is_valid(tmp_path, checkout):
     options = ("--store", "sqlite", "--time", "8", "--beside", str(checkout))
     done = live(*WORKLOAD, *options, out=tmp_path)

@@ -95,6 +95,7 @@ def cluster(tmp_path_factory, node_processes):
         yield secured
 
 
+@pytest.mark.release
 async def test_prometheus_scrapes_every_node_with_the_documented_configuration(cluster):
     (configuration,) = cluster.read_blocks("deployment.md", "Monitoring")
     etc, operator = cluster.folder / "prometheus", cluster.folder / "holdfast-cluster/operator"

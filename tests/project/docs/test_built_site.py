@@ -28,7 +28,11 @@ if TYPE_CHECKING:
 
     from playwright.async_api import Browser, Page, Route
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(600),
+    pytest.mark.asyncio(loop_scope="module"),
+]
 
 WAIT_MS = 120_000
 """For the search to index the site."""

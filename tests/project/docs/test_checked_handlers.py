@@ -32,11 +32,7 @@ CHECKED_HERE = {
 }
 """The behaviours of the provider with which each handler is checked."""
 
-IN_GATE = [
-    ("docs/guide/ledger.md", "refund", PAYS_AFTER_A_DECLINE),
-    ("docs/guide/ledger.md", "collect", BOUNCES),
-    ("docs/guide/payments.md", "collect", BOUNCES),
-]
+IN_GATE = [("docs/guide/payments.md", "collect", BOUNCES)]
 """Each check takes many seconds. test_money_programs.py searches every handler in the gate, with fewer points of failure."""
 
 

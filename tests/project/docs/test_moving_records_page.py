@@ -129,6 +129,7 @@ def run_step(postgres_url, cluster_endpoints, tmp_path):
     return run
 
 
+@pytest.mark.release
 def test_move_from_postgresql_to_a_cluster_charges_every_payment_once(
     run_step, postgres_url, cluster_endpoints, tmp_path
 ):

@@ -41,6 +41,7 @@ def enter_commands(terminal: Terminal, commands: str, number: int) -> list[str]:
     return [line for line in lines if not NOTICE.match(line)]
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("external_programs")
 def test_reader_who_freezes_a_worker_sees_the_output_of_the_page(
     new_cluster, tmp_path: Path

@@ -319,7 +319,11 @@ def list_wrong_amounts(plan: Plan, folder: Path, books: str) -> list[tuple[int, 
 
 
 @pytest.mark.parametrize(
-    "database", ["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
+    "database",
+    [
+        "sqlite",
+        pytest.param("postgres", marks=[pytest.mark.needs("postgres_server"), pytest.mark.release]),
+    ],
 )
 @pytest.mark.parametrize(
     ("seed", "payments", "faults", "lease"),
@@ -356,6 +360,7 @@ async def test_provider_and_ledger_agree_after_freezes_kills_and_the_loss_of_the
     assert expected <= seen.keys()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("right", "wrong", "fault", "amounts"),
     [

@@ -50,6 +50,7 @@ def test_code_of_the_page_is_part_of_the_example() -> None:
     assert code in (EXAMPLE / "billing.py").read_text()
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("external_programs")

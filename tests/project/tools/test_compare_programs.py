@@ -34,6 +34,7 @@ def make_checkout(folder, addition):
     return str(folder)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_comparison_lists_what_each_side_saw_in_both_kinds_of_test(tmp_path, capfd):
     checkout = make_checkout(tmp_path, FAULT)
@@ -45,6 +46,7 @@ def test_comparison_lists_what_each_side_saw_in_both_kinds_of_test(tmp_path, cap
     assert "2 differ, 0 fail alike, 0 pass on both sides" in output
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.usefixtures("checkout")  # reports a clone that lacks the release
 def test_comparison_runs_on_the_previous_release_by_default(capfd):
@@ -52,6 +54,7 @@ def test_comparison_runs_on_the_previous_release_by_default(capfd):
     assert "0 differ, 0 fail alike, 2 pass on both sides" in capfd.readouterr().out
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_comparison_stops_if_a_side_imports_another_tree(tmp_path, capfd):
     checkout = make_checkout(tmp_path, f"__file__ = {holdfast.__file__!r}")

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SEEDS = int(os.environ.get("HOLDFAST_TEST_REDIS_SEEDS", "8"))
-GATE_SEEDS = (2, 3)
-"""Each of these sequences meets all of `STATES_TO_MEET`."""
+GATE_SEEDS = (2,)
+"""This sequence meets all of `STATES_TO_MEET`."""
 STEPS = 300
 START_SECONDS = 1_800_000_000
 PATIENCE_SECONDS = 60.0

@@ -391,13 +391,17 @@ MARIADB = pytest.mark.needs("mariadb_server")
 @pytest.mark.parametrize(
     ("store", "seed", "kind"),
     [
-        *(("sqlite", 1, kind) for kind in KINDS),
+        ("sqlite", 1, Walk),
+        *(
+            pytest.param("sqlite", 1, kind, marks=pytest.mark.release)
+            for kind in (SharingWalk, PaymentWalk)
+        ),
         *(pytest.param("sqlite", 0, kind, marks=pytest.mark.release) for kind in KINDS),
         pytest.param("postgres", 2, SharingWalk, marks=POSTGRES),
         pytest.param("mysql", 3, SharingWalk, marks=[MYSQL, pytest.mark.release]),
         pytest.param("postgres", 3, PaymentWalk, marks=[POSTGRES, pytest.mark.release]),
         # This driver has no pipeline.
-        pytest.param("psycopg2", 4, Walk, marks=POSTGRES),
+        pytest.param("psycopg2", 4, Walk, marks=[POSTGRES, pytest.mark.release]),
         pytest.param("mysql", 5, PaymentWalk, marks=MYSQL),
         pytest.param("mariadb without a pipeline", 7, Walk, marks=[MARIADB, pytest.mark.release]),
     ],

@@ -114,14 +114,15 @@ def close_client(hf, key):
     hf.close()
 
 
-PROGRAMS = [lock_one_key, renew_lease, wait_in_vain, store_large_result]
-"""The programs of the gate. They take a key, a permit and a share, wait, cancel, renew, release, and store a result."""
+PROGRAMS = [lock_one_key, renew_lease, store_large_result]
+"""The programs of the gate. They take a key and a share, renew, release, and store a result."""
 PROGRAMS += [
     pytest.param(each, marks=pytest.mark.release)
     for each in (
         lock_many_keys,
         share_key,
         take_permit,
+        wait_in_vain,
         force_release,
         fail_attempt,
         collect_payment,

@@ -200,6 +200,7 @@ def test_transaction_on_a_server_connection_without_its_statement_takes_effect_o
     assert is_prepared(url, "SELECT 1")
 
 
+@pytest.mark.release
 def test_pooler_that_resets_its_server_connections_causes_few_errors_and_no_failure(
     start_pooler, postgres_server, postgres_url
 ):

@@ -229,6 +229,7 @@ def server(postgres_url):
         yield Server(postgres_url, stack)
 
 
+@pytest.mark.sampled("driver")
 @pytest.mark.parametrize("act", ACTS)
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
 async def test_tasks_that_share_a_session_keep_the_three_properties(server, driver, act):

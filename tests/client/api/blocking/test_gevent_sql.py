@@ -112,6 +112,7 @@ async def test_holder_is_told_and_exits_when_new_connections_are_silent_too(
         await run_scenario("lose_the_lock", address, options, silence)
 
 
+@pytest.mark.release
 async def test_exit_waits_for_a_pool_thread_that_destroys_its_hub(postgres_url: str) -> None:
     address = postgres_url.replace("+psycopg:", "+psycopg2:")
     await run_scenario("exit_while_a_pool_thread_destroys_its_hub", address, [])
@@ -146,6 +147,7 @@ async def test_connecting_times_out_under_a_wait_callback(silent_port: int, opti
     await run_scenario("give_up_connecting", address, options.split())
 
 
+@pytest.mark.release
 async def test_client_passes_over_a_silent_host_under_a_wait_callback(
     postgres_url: str, silent_port: int
 ) -> None:
@@ -154,6 +156,7 @@ async def test_client_passes_over_a_silent_host_under_a_wait_callback(
     await run_scenario("take_a_lock", address, ["callback"])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("options", ["", "callback"])
 async def test_hook_that_holds_a_lock_stays_on_the_thread_of_the_client(
     postgres_url: str, options: str

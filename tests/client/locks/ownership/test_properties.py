@@ -120,14 +120,14 @@ def list_missed(states: Iterable[object], reached: Counter[object]) -> list[obje
 
 
 def on_every_host(*in_gate: Host) -> pytest.MarkDecorator:
-    """Parametrize a test by its host. The two kinds of programs share the hosts in the gate."""
+    """Parametrize a test by its host. The gate has only the hosts in `in_gate`."""
     marks = {host: () if host in in_gate else pytest.mark.release for host in Host}
     return pytest.mark.parametrize(
         "host", [pytest.param(host, id=host.name.lower(), marks=marks[host]) for host in Host]
     )
 
 
-@on_every_host(Host.TASKS, Host.BLOCKING_TASKS)
+@on_every_host(Host.TASKS)
 def test_handle_in_a_generated_program_ends_only_its_own_use(host: Host) -> None:
     reached = play_programs(handle_programs.programs(host), HandleRun, SimulatedStore, 450)
     assert list_missed([*COMMON_HANDLE_STATES, *HANDLE_STATES[host]], reached) == []

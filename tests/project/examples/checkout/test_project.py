@@ -51,6 +51,7 @@ def test_table_of_the_comparison_has_every_result_in_which_the_designs_differ():
     assert f"plays {len(results)} scenarios" in COMPARISON
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_django_tests_pass_and_leave_nothing_in_the_development_database(postgres_url):
     environment = build_environment(postgres_url, DJANGO_SETTINGS_MODULE="shop.settings")
