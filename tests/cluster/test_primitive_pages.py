@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.timeout(240)
 
-DOCS = Path(__file__).parents[2] / "docs"
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "lock-types.md"
 CLUSTER = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
 DIED = 17
 DYING = f"""
@@ -40,9 +40,9 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-def code_of(page: str, until: str | None = None) -> list[str]:
-    """Return the Python code blocks of a documentation page, padded so that tracebacks show the page's line numbers."""
-    text = next(DOCS.rglob(f"{page}.md")).read_text()
+def read_blocks(until: str | None = None) -> list[str]:
+    """Return the Python code blocks of the page, padded so that tracebacks show the page's line numbers."""
+    text = PAGE.read_text()
     if until:
         text = text[: text.index(until)]
     found = re.finditer(r"```python\n(.*?)```", text, re.DOTALL)
@@ -61,12 +61,11 @@ async def dead_process(
 
 
 async def run_page(
-    page: str,
     endpoints: str,
     dead: Callable[..., AbstractAsyncContextManager[None]] = dead_process,
     until: str | None = None,
 ) -> None:
-    """Run the code blocks of a documentation page; `dead` is a context manager that simulates a crashed holder."""
+    """Run the code blocks of the page; `dead` is a context manager that simulates a crashed holder."""
 
     async def crash(key: str, checkpoint: str = "", **terms: Any) -> None:
         async with (
@@ -80,10 +79,10 @@ async def run_page(
 
     names: dict[str, Any] = {"endpoints": endpoints, "crash": crash}
     try:
-        for piece in code_of(page, until):
+        for piece in read_blocks(until):
             code = compile(
                 piece.replace(CLUSTER, endpoints),
-                f"{page}.md",
+                PAGE.name,
                 "exec",
                 ast.PyCF_ALLOW_TOP_LEVEL_AWAIT,
             )
@@ -99,11 +98,11 @@ async def run_page(
 def test_examples_of_lock_types_run_on_a_real_cluster(
     runner: asyncio.Runner, cluster: LocalCluster
 ) -> None:
-    assert len(code_of("lock-types")) >= 2
-    runner.run(run_page("lock-types", cluster.endpoints))
+    assert len(read_blocks()) >= 2
+    runner.run(run_page(cluster.endpoints))
 
 
 async def test_examples_of_lock_types_run_on_sqlite(tmp_path):
-    await run_page("lock-types", f"sqlite:///{tmp_path / 'locks.db'}", until="\n## After a crash")
+    await run_page(f"sqlite:///{tmp_path / 'locks.db'}", until="\n## After a crash")
     async with holdfast.connect(f"sqlite:///{tmp_path / 'locks.db'}") as client:
         assert (await client.read_lock("exports/2")).previous.ended == "released"

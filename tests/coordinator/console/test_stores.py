@@ -103,7 +103,7 @@ async def test_chain_leads_to_stuck_holder_and_force_grants_next_waiter(
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("store", keep_in_gate("sqlite", STORES))
+@pytest.mark.parametrize("store", STORES)
 async def test_read_only_page_shows_deadlock_and_names_the_flag_in_place_of_buttons(
     store, address, page
 ):

@@ -165,7 +165,7 @@ async def test_endless_waiter_is_shown_without_a_deadline(site, page):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("store", keep_in_gate("cluster", BOTH_CONSOLES))
+@pytest.mark.parametrize("store", BOTH_CONSOLES)
 async def test_all_of_150_permits_are_listed_and_the_last_can_be_ended(site, page):
     raw = Raw(await site.workers.connect("pool"))
     session = await raw.session(ttl=600.0)
@@ -209,7 +209,7 @@ async def test_frozen_holder_of_a_semaphore_is_marked_as_silent(site, page):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("store", keep_in_gate("cluster", [CLUSTER, *SQL_STORES]))
+@pytest.mark.parametrize("store", [CLUSTER, *SQL_STORES])
 async def test_blank_result_is_asked_for_again(site, page):
     client = await site.workers.connect("worker")
     await leave_in_doubt(client, ["blank"])

@@ -30,5 +30,5 @@ async def dead_client(
 
 
 @pytest.mark.slow
-async def test_documentation_examples_run_on_memory_store() -> None:
-    await run_page("lock-types", "memory://pages", dead_client)
+async def test_examples_of_lock_types_run_on_the_memory_store() -> None:
+    await run_page("memory://pages", dead_client)
