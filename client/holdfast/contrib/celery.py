@@ -93,7 +93,7 @@ __all__ = ["PENDING_STATE", "LockedTask", "OnceTask", "client_of"]
 ATTEMPTS_MAX: Final = 100
 """Default limit on requeues of a task whose key is held: at most about 90 minutes of backoff."""
 RETRY_SECONDS_MIN: Final = 1
-"""Shortest requeue backoff. Its upper bound doubles on each attempt, and it is jittered so that tasks do not collide again."""
+"""The shortest delay of a requeue. Delays are random, so that tasks do not collide again, and their range doubles each time."""
 RETRY_SECONDS_MAX: Final = 60
 """Maximum requeue backoff, and thus the longest that a task waits after its key becomes free."""
 

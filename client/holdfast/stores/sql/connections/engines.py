@@ -20,7 +20,7 @@ READ_ONLY_OPTION: Final = "holdfast_reads"
 BINDS_OPTION: Final = "holdfast_binds"
 """The name of the execution option with which psycopg binds a statement's values (`postgresql/whole_requests.py`)."""
 ENFORCER_OPTION: Final = "holdfast_enforcer"
-"""The name of the execution option with the `DeadlineEnforcer` of an engine with pipelines, which knows its connections."""
+"""The name of the execution option that holds an engine's `DeadlineEnforcer`, which retires its connections when one is lost."""
 PLACE: Final = "holdfast_place"
 """The key in `Connection.info` of a value that differs for each file, server and run of a server that a connection leads to.
 
