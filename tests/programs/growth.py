@@ -29,6 +29,7 @@ def count_objects():
     gc.collect()
     objects = gc.get_objects()
     cached = [each for each in objects if is_in_bounded_cache(each)]
+    cached += list_task_records(each for each in cached if type(each) is asyncio.TimerHandle)
     ignored = {id(each) for each in cached + gc.get_referents(*cached)}
     names = (type(each).__name__ for each in objects if id(each) not in ignored)
     return Counter(
@@ -50,6 +51,16 @@ def is_in_bounded_cache(instance):
     if type(instance) is asyncio.TimerHandle:
         return instance.cancelled()  # an event loop drops these a hundred at a time
     return type(instance).__name__ == "AcquireRecord"  # a context lists its latest acquires
+
+
+def list_task_records(timers):
+    """Return the record of its task's transactions that each cancelled timer keeps alive, through its copy of the context."""
+    return [
+        value
+        for timer in timers
+        for variable, value in timer.get_context().items()
+        if variable.name == "holdfast_begun_transactions"
+    ]
 
 
 def find_growth(before, after, calls):
