@@ -3,6 +3,7 @@
     python bench/fleet.py                                    all parts
     python bench/fleet.py shapes --shapes processes --quick  one comparison, for a first look
     python bench/fleet.py --baseline CHECKOUT                this tree beside another checkout
+    python bench/fleet.py --baseline CHECKOUT --store redis  the same on a store instead of a cluster
     python bench/fleet.py --baseline CHECKOUT --rate 50      the same for the latency with a data centre's delays
 
 Parts:
@@ -34,7 +35,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -68,6 +70,12 @@ THREADS_16: Final = Shape("16 threads", 1, 16)
 PROCESSES_8: Final = Shape("8 processes", 8, 1)
 PROCESSES_16: Final = Shape("16 processes", 16, 1)
 ONE_KEY: Final = Shape("8 processes on one key", 8, 1)
+STORES: Final[dict[str, Callable[[], Server]]] = {
+    "postgresql": postgres_server.Server,
+    "mysql": partial(mysql_server.Server, "MySQL"),
+    "sqlite": sqlite_file.Server,
+    "redis": partial(redis_server.Server, durable=False),
+}
 STORE_SHAPES: Final = {SHAPES["single"]: "", PROCESSES_8: "", ONE_KEY: "-hot"}
 """The shapes of the parts `stores` and `poolers`, and the suffix of the names of their clients."""
 SEMAPHORE_SHAPES: Final = {
@@ -239,13 +247,9 @@ async def compare_with_plain_lock(
 
 
 async def measure_stores(run: Run) -> None:
-    for unstarted in (
-        postgres_server.Server(),
-        mysql_server.Server("MySQL"),
-        sqlite_file.Server(),
-        redis_server.Server(durable=False),
-    ):
-        await compare_with_plain_lock(run, await run.start(unstarted), unstarted.title)
+    for create_server in STORES.values():
+        server = await run.start(create_server())
+        await compare_with_plain_lock(run, server, server.title)
 
 
 async def measure_concurrent(run: Run) -> None:
@@ -495,8 +499,11 @@ async def measure_baseline(run: Run) -> None:
         run.result["rate"] = rate
         title = f"acquire at {rate} a second"
         shapes, seconds = [Shape(title, PROCESSES_BY_RATE[rate], 1)], 2.5
-    ours = await run.start_holdfast(delayed=bool(rate))
-    baseline = await run.start_holdfast(delayed=bool(rate), environment=theirs)
+    if store := run.arguments.store:
+        ours, baseline = await run.start(STORES[store]()), await run.start(STORES[store]())
+    else:
+        ours = await run.start_holdfast(delayed=bool(rate))
+        baseline = await run.start_holdfast(delayed=bool(rate), environment=theirs)
     client = {} if run.arguments.same_client else theirs
     for shape in shapes:
         contenders = {
@@ -555,15 +562,17 @@ def main() -> None:
     options.add_argument(
         "--same-client", action="store_true", help="use this tree's client on the baseline's nodes"
     )
-    options.add_argument(
+    load = options.add_mutually_exclusive_group()
+    load.add_argument("--store", choices=STORES, help="with --baseline, compare on this store")
+    load.add_argument(
         "--rate",
         type=int,
         choices=PROCESSES_BY_RATE,
         help="with --baseline, compare the latency of this row of the part `datacenter`",
     )
     arguments = options.parse_args()
-    if arguments.rate and not arguments.baseline:
-        options.error("--rate needs --baseline")
+    if (arguments.rate or arguments.store) and not arguments.baseline:
+        options.error("--rate and --store need --baseline")
     if unknown := set(arguments.parts) - set(PARTS):
         options.error(f"unknown part {unknown.pop()!r}; choose from {', '.join(PARTS)}")
     if arguments.rounds is not None and arguments.rounds < 2:
