@@ -251,10 +251,15 @@ class _LockingTask(_Task):
     def retry(
         self, args: Any = None, kwargs: Any = None, exc: Any = None, *more: Any, **options: Any
     ) -> Any:
-        """Retry like `Task.retry`. If the cause is a `LockLost` whose rows were committed, raise it instead of repeating them."""
+        """Retry like `Task.retry`. If the cause is a `LockLost` whose rows were committed, raise it instead of repeating them.
+
+        With `retry_backoff`, the task waits at least a second, so that its state RETRY is stored before the next run's outcome.
+        """
         cause: Any = sys.exception() if exc is None else exc
         if _is_loss_after_commit(cause):
             raise cause
+        if options.get("countdown") == 0 and getattr(self, "retry_backoff", False):
+            options["countdown"] = RETRY_SECONDS_MIN
         return super().retry(args, kwargs, exc, *more, **options)
 
     @functools.cached_property

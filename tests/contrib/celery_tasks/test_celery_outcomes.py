@@ -82,6 +82,25 @@ def payments(locks: Locks, monkeypatch: pytest.MonkeyPatch) -> Iterator[Payments
         client_of(app).close()
 
 
+@both_classes
+def test_automatic_retry_is_never_immediate_and_keeps_its_jitter(
+    payments: Payments, kind: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    payments.define(kind, autoretry_for=(CardDeclined,), retry_backoff=8)
+    payments.body.side_effect = CardDeclined
+    for jitter in (0, 5):
+        monkeypatch.setattr("random.randrange", Mock(return_value=jitter))
+        assert payments.deliver() is Retry
+    assert [each["countdown"] for each in payments.published] == [1, 5]
+
+
+def test_task_without_a_backoff_may_ask_for_an_immediate_retry(payments: Payments) -> None:
+    payments.define(LockedTask)
+    payments.body.side_effect = lambda task: task.retry(countdown=0)
+    assert payments.deliver() is Retry
+    assert [each["countdown"] for each in payments.published] == [0]
+
+
 def layer(around: Callable[[Callable[[], Any]], Any], *, uses_super: bool = False) -> type:
     """Return an additional task base class whose `__call__` runs `around(call)`, where `call` runs the task's body."""
 

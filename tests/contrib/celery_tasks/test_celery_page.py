@@ -13,7 +13,13 @@ from unittest.mock import Mock
 
 import pytest
 from celery import _state
-from celery.signals import task_postrun, task_prerun, worker_process_shutdown, worker_shutdown
+from celery.signals import (
+    task_postrun,
+    task_prerun,
+    task_retry,
+    worker_process_shutdown,
+    worker_shutdown,
+)
 from sqlalchemy import event
 
 import holdfast
@@ -196,3 +202,21 @@ def test_documented_task_retries_a_payment_whose_response_was_lost(locks, monkey
         with pytest.raises(holdfast.PayloadMismatch):
             tasks.collect_later.apply(("p-1", 600)).get()
     assert (len(shop.sent), shop.booked) == (1, [PAID])
+
+
+@pytest.mark.usefixtures("environment")
+def test_documented_payment_task_never_retries_at_once(monkeypatch):
+    """Another worker could finish an immediate retry before this one has stored the state RETRY."""
+    monkeypatch.setitem(sys.modules, "payments", Mock())
+    monkeypatch.setattr("random.randrange", lambda _stop: 0)
+    delays = []
+
+    def note_delay(reason, **_):
+        delays.append(reason.when)
+
+    with run_program(WORKER + PAYMENT_TASK) as tasks, ExitStack() as stack:
+        task_retry.connect(note_delay)
+        stack.callback(task_retry.disconnect, note_delay)
+        tasks.collect = Mock(side_effect=[TimeoutError, TimeoutError, PAID])
+        assert tasks.collect_later.apply(("p-1", 500)).get() == PAID
+    assert delays == [1, 2]
