@@ -122,17 +122,22 @@ def name_error_class(kind: type[BaseException]) -> str:
 class AlreadyDone(NotAcquired):
     """The work for this key was already completed. Use the stored result instead of repeating the work.
 
+    An error that was rebuilt from its message alone, as from Celery's JSON results, lacks the attributes below.
+
     Attributes:
         closed: The key's done record.
         result: The stored result. It is a final error of `once` if `closed.error` is set.
         remaining: Seconds until the result expires.
     """
 
-    def __init__(self, message: str, *, keys: tuple[str, ...] = (), closed: Closure) -> None:
+    def __init__(
+        self, message: str, *, keys: tuple[str, ...] = (), closed: Closure | None = None
+    ) -> None:
         super().__init__(message, keys=keys, code="already_done")
-        self.closed: Closure = closed
-        self.result: str = closed.result or ""
-        self.remaining: float = closed.remaining or 0.0
+        if closed is not None:  # a default for `result` would pass for the stored one
+            self.closed: Closure = closed
+            self.result: str = closed.result or ""
+            self.remaining: float = closed.remaining or 0.0
 
 
 class InDoubt(NotAcquired):
@@ -154,15 +159,20 @@ class InDoubt(NotAcquired):
 class KeyClosed(NotAcquired, TryAgain):
     """The key is free, but temporarily closed after an unclean end. Retry later, or wait longer.
 
+    An error that was rebuilt from its message alone, as from Celery's JSON results, lacks the attributes below.
+
     Attributes:
         closed: The record of the unclean end.
         remaining: Seconds until the key reopens.
     """
 
-    def __init__(self, message: str, *, keys: tuple[str, ...] = (), closed: Closure) -> None:
+    def __init__(
+        self, message: str, *, keys: tuple[str, ...] = (), closed: Closure | None = None
+    ) -> None:
         super().__init__(message, keys=keys, code="closed")
-        self.closed: Closure = closed
-        self.remaining: float = closed.remaining or 0.0
+        if closed is not None:
+            self.closed: Closure = closed
+            self.remaining: float = closed.remaining or 0.0
 
 
 class Deadlock(NotAcquired, TryAgain):

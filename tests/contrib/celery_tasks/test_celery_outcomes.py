@@ -447,3 +447,13 @@ def test_wait_and_hold_of_a_task_are_labelled_by_its_template(
     payments.deliver()
     assert durations.read("acquire") == {("payments/{payment}", "granted"): (1, 0)}
     assert durations.read("hold") == {("payments/{payment}", "released"): (1, 2)}
+
+
+@pytest.mark.parametrize("kind", [holdfast.KeyClosed, holdfast.AlreadyDone])
+def test_refusal_keeps_its_class_in_a_json_result_and_invents_no_details(kind: type) -> None:
+    closed = holdfast.Closure(KEY, "done", 1, "completed", 5.0, "receipt")
+    with Celery(backend="cache+memory://", set_as_current=False) as app:
+        app.backend.mark_as_failure(kind.__name__, kind("refused", keys=(KEY,), closed=closed))
+        with pytest.raises(kind, match=r"^refused$") as caught:
+            app.AsyncResult(kind.__name__).get(disable_sync_subtasks=False)
+    assert not {"closed", "result", "remaining"} & vars(caught.value).keys()
