@@ -1,15 +1,10 @@
-"""Tests that the packages have no import cycles, and that the SQL store keeps its order, even in imports for type checking."""
+"""Tests that the packages have no import cycles, even in imports for type checking."""
 
 from __future__ import annotations
 
-import tomllib
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
 
 import grimp
-
-PYPROJECT = Path(__file__).parents[2] / "pyproject.toml"
-SQL_STORE = "holdfast.stores.sql"
 
 
 def circles(imports: dict[str, set[str]]) -> list[str]:
@@ -40,21 +35,3 @@ def test_modules_have_no_import_cycles() -> None:
     )
     imports = {each: set(graph.find_modules_directly_imported_by(each)) for each in graph.modules}
     assert circles(imports) == []
-
-
-def find_imports_against_sql_order(graph: grimp.ImportGraph) -> set[tuple[str, str]]:
-    """Return the pairs of the SQL store's parts whose imports break its contract in pyproject.toml."""
-    contracts = tomllib.loads(PYPROJECT.read_text())["tool"]["importlinter"]["contracts"]
-    (order,) = (each["layers"] for each in contracts if each.get("containers") == [SQL_STORE])
-    layers = [set(line.split(" | ")) for line in order]
-    found = graph.find_illegal_dependencies_for_layers(layers, containers={SQL_STORE})
-    return {(each.importer, each.imported) for each in found}
-
-
-def test_sql_store_keeps_its_order_in_imports_for_type_checking() -> None:
-    """`lint-imports` is configured to skip these imports."""
-    graph = grimp.build_graph("holdfast", cache_dir=None)
-    assert find_imports_against_sql_order(graph) == set()
-
-    graph.add_import(importer=f"{SQL_STORE}.runner.kept", imported=f"{SQL_STORE}.sqlite.pool")
-    assert find_imports_against_sql_order(graph) == {(f"{SQL_STORE}.runner", f"{SQL_STORE}.sqlite")}

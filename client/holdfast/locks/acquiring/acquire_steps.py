@@ -131,7 +131,9 @@ class AcquireSteps:
             # Two shared locks may fit together, so only an exclusive call can be refused for a shared one.
             is_exclusive = call.options.mode == "exclusive"
             own = self.holds.list_holds_of_holder(call.keys, call.holder, with_shared=is_exclusive)
-            raise_if_self_deadlock(own, call.keys, call.options, call.holder, self.settings)
+            if own:
+                owner = self.settings.shown_owner
+                raise_if_self_deadlock(own, call.keys, call.options, call.holder, owner)
             if may_queue and self._may_wait_for_own_lock(call, own):
                 # Under the holder's name, a cluster would refuse this wait as a deadlock.
                 self._unnamed_holders.add(call.holder)

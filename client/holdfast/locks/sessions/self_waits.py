@@ -39,7 +39,6 @@ from holdfast.runtime.logs import log
 if TYPE_CHECKING:
     from holdfast.locks.options import LockOptions
     from holdfast.locks.sessions.hold import ClientHold
-    from holdfast.locks.settings import Settings
 
 
 def can_be_waited_for(hold: ClientHold, options: LockOptions) -> bool:
@@ -55,7 +54,7 @@ def raise_if_self_deadlock(
     keys: tuple[str, ...],
     options: LockOptions,
     holder: object,
-    settings: Settings,
+    owner: str,
 ) -> None:
     """Raise `KeyHeld` if `holder` would wait for itself. `own` has its locks on `keys`, each with one of those keys."""
     for hold, key in own.items():
@@ -66,7 +65,7 @@ def raise_if_self_deadlock(
         is_surprising = options.wait_seconds == math.inf or is_loop_blocked
         if options.wait_seconds and (is_surprising or not is_in_context(hold)):
             log.warning("the wait was skipped: %s", message)  # `acquire_lock` only returns False
-        shown = Holder(hold.token, None, settings.shown_owner, hold.response.mode, hold.remaining())
+        shown = Holder(hold.token, None, owner, hold.response.mode, hold.remaining())
         raise KeyHeld(message, keys=keys, code="held", holders=(shown,))
 
 

@@ -22,10 +22,9 @@ from holdfast.locks.sessions.holds import (
 )
 from holdfast.locks.sessions.lease import Lease
 from holdfast.locks.sessions.self_waits import raise_if_self_deadlock
-from holdfast.locks.settings import Settings
 
 ME, OTHER = threading.Thread(name="me"), threading.Thread(name="other")
-SETTINGS = Settings((), owner="worker")
+OWNER = "worker"
 SHARED = LockOptions(mode="shared")
 
 
@@ -69,9 +68,9 @@ class Books(HoldRegistry):
         use = by_key.prepare_release(self, key, find_origin(None), failed=False)
         return use if isinstance(use, str) else use.hold
 
-    def raise_if_self_deadlock(self, keys, options, holder, settings):
+    def raise_if_self_deadlock(self, keys, options, holder, owner):
         own = self.list_holds_of_holder(keys, holder)
-        raise_if_self_deadlock(own, keys, options, holder, settings)
+        raise_if_self_deadlock(own, keys, options, holder, owner)
 
     def counts(self) -> dict[object, int]:
         counts = Counter(hold.holder for hold in self._holds)
@@ -160,17 +159,17 @@ class TestTheSameHolderAgain:
         books = Books()
         grant = books.grant("b")
         with pytest.raises(NotAcquired, match="'b' is held by the caller itself") as refused:
-            books.raise_if_self_deadlock(("a", "b"), DEFAULTS, ME, SETTINGS)
+            books.raise_if_self_deadlock(("a", "b"), DEFAULTS, ME, OWNER)
         (holder,) = refused.value.holders
         assert (holder.token, holder.owner, holder.mode) == (grant.token, "worker", "exclusive")
-        books.raise_if_self_deadlock(("b",), DEFAULTS, OTHER, SETTINGS)
-        books.raise_if_self_deadlock(("a",), DEFAULTS, ME, SETTINGS)
+        books.raise_if_self_deadlock(("b",), DEFAULTS, OTHER, OWNER)
+        books.raise_if_self_deadlock(("a",), DEFAULTS, ME, OWNER)
         books.grant("c", mode="shared")
-        books.raise_if_self_deadlock(("c",), SHARED, ME, SETTINGS)
+        books.raise_if_self_deadlock(("c",), SHARED, ME, OWNER)
         with pytest.raises(NotAcquired):
-            books.raise_if_self_deadlock(("c",), DEFAULTS, ME, SETTINGS)
+            books.raise_if_self_deadlock(("c",), DEFAULTS, ME, OWNER)
         books.clock.time = 10.0
-        books.raise_if_self_deadlock(("b", "c"), DEFAULTS, ME, SETTINGS)
+        books.raise_if_self_deadlock(("b", "c"), DEFAULTS, ME, OWNER)
 
 
 def test_describe_grants_truncates_long_lists() -> None:
