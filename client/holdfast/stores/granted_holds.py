@@ -108,12 +108,14 @@ class GrantedHolds:
 
     def record_request(self, operation: Operation) -> None:
         """Note what `operation` may change. Call this before sending it."""
+        if isinstance(operation, _ENDINGS):
+            if hold := self.find_hold(operation.session, operation.token):
+                hold.endings += 1
+        elif not isinstance(operation, Acquire):
+            self._record_other_request(operation)
+
+    def _record_other_request(self, operation: Operation) -> None:
         match operation:
-            case Acquire():
-                pass  # this case comes first, because it is half of all calls
-            case Release() | Complete():
-                if hold := self.find_hold(operation.session, operation.token):
-                    hold.endings += 1
             case MarkAttempt(session, token):
                 if hold := self.find_hold(session, token):
                     hold.add_mark(operation)

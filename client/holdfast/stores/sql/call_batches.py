@@ -19,7 +19,6 @@ import math
 import queue
 import threading
 from collections import deque
-from contextlib import suppress
 from functools import partial
 from itertools import batched
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -63,8 +62,9 @@ class _Turn(NamedTuple):
 
     def wait(self) -> None:
         """Wait until the batch has ended or is overdue."""
-        if self.running.acquire(timeout=max(0.0, self.overdue_at - boot_seconds())):
-            self.running.release()
+        running = self.running
+        if running.locked() and running.acquire(timeout=max(0.0, self.overdue_at - boot_seconds())):
+            running.release()
 
 
 class CallBatcher:
@@ -141,10 +141,14 @@ class CallBatcher:
             self._serve(callers, self._add_ready_threads)
 
     def _add_ready_threads(self, callers: list[_Caller]) -> None:
-        with suppress(IndexError):
-            while len(callers) < BATCH_CALLS_MAX:
+        while self._ready_threads:
+            if len(callers) >= BATCH_CALLS_MAX:
+                self._threads.run_soon(self._serve_ready_threads)
+                return
+            try:
                 callers.append(self._ready_threads.popleft())
-            self._threads.run_soon(self._serve_ready_threads)
+            except IndexError:  # another thread of the store was faster
+                return
 
     def _serve(self, callers: Sequence[_Caller], add_late: _AddLate = lambda _: None) -> None:
         callers = [each for each in callers if not _is_cancelled(each)]

@@ -406,7 +406,7 @@ class SqlStore(Store):
             match operation:
                 case Acquire() if request := convert_acquire(operation):
                     return self._acquire_directly(request, seconds)
-                case Release(session, token) if not self._is_attempt(session, token):
+                case Release() if not self._is_attempt(operation.session, operation.token):
                     return self._first_tries.release_blocking(seconds, operation)
                 case Release(session, token):
                     release = self._recovery.require_current_attempt(

@@ -19,13 +19,15 @@ COMPILED_STATEMENTS_MAX: Final = 1_024
 
 _SCHEMA_MARKER: Final = "holdfast_schema_marker"
 """Stands for the schema until the parameters are numbered, because SQLAlchemy would take `%(key)s` in its name for a parameter."""
+_LIST_TYPES: Final = frozenset({list, tuple})
 
 
 class Compiled(NamedTuple):
-    """A compiled SQL statement. Each entry of `parameters` has a name, an index if the named value is a list, and a default."""
+    """A compiled SQL statement. Each parameter has a name and a default. An item of a list is named by that list and its index."""
 
     text: str
-    parameters: tuple[tuple[str, int | None, object], ...] = ()
+    names: tuple[str | tuple[str, int], ...] = ()
+    defaults: tuple[object, ...] = ()
     has_plan: bool = True
 
 
@@ -103,12 +105,15 @@ def bind_values(
     statement: Executable, dialect: Dialect, schema: str | None, values: Mapping[str, Any]
 ) -> tuple[Compiled, list[Any]]:
     """Return `statement` compiled for `dialect`, which has positional parameters, and `values` in the order of those."""
-    lists = [(name, len(each)) for name, each in values.items() if type(each) in (list, tuple)]
-    compiled = _compile(statement, dialect, schema, tuple(lists))
-    return compiled, [
-        values.get(name, default) if at is None else values[name][at]
-        for name, at, default in compiled.parameters
-    ]
+    named: Mapping[Any, Any] = values
+    lengths: tuple[tuple[str, int], ...] = ()
+    if not _LIST_TYPES.isdisjoint(map(type, values.values())):
+        lists = [(name, each) for name, each in values.items() if type(each) in _LIST_TYPES]
+        lengths = tuple([(name, len(each)) for name, each in lists])
+        items = {(name, at): item for name, each in lists for at, item in enumerate(each)}
+        named = {**named, **items}
+    compiled = _compile(statement, dialect, schema, lengths)
+    return compiled, list(map(named.get, compiled.names, compiled.defaults, strict=True))
 
 
 @functools.lru_cache(COMPILED_STATEMENTS_MAX)
@@ -131,13 +136,8 @@ def _compile(
     text = expanded.statement
     if schema:
         text = text.replace(_SCHEMA_MARKER, dialect.identifier_preparer.quote_schema(schema))
-    return Compiled(
-        text,
-        tuple(
-            (value[0], value[1], None) if type(value) is tuple else (name, None, value)
-            for name, value in values
-        ),
-    )
+    names = tuple(value if type(value) is tuple else name for name, value in values)
+    return Compiled(text, names, tuple(expanded.positional_parameters))
 
 
 @functools.lru_cache(COMPILED_STATEMENTS_MAX)
