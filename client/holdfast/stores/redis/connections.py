@@ -72,6 +72,8 @@ _ACCESS_CODES: Final = {
     "WRONGPASS": Code.UNAUTHENTICATED,
     "NOPERM": Code.FORBIDDEN,
 }
+_PACKED_KEYS: Final = f"$1\r\n1\r\n${len(PREFIX)}\r\n{PREFIX}\r\n"
+"""The number of keys that each script declares, and that one key."""
 _ACL_HINT: Final = f"; the ACL must allow ~{PREFIX}* and the commands in docs/operations/redis.md"
 _CODE: Final = re.compile(rf"\b({'|'.join((*REJECTION_CAUSES, *_ACCESS_CODES))})\b")
 _PERMISSION_ERROR: Final = re.compile(r"\bACL\b|NOPERM|user executing the script")
@@ -217,12 +219,15 @@ async def read_eviction_policy(connection: Any) -> dict[str, str]:
     return {"policy": found[1]} if found else {"unseen": "INFO has no field maxmemory_policy"}
 
 
-def pack_command(encoder: Any, command: tuple[object, ...]) -> bytes:
-    """Encode a command of strings and integers for `send_packed_command`, with far fewer calls than redis-py makes."""
+def pack_script_call(encoder: Any, sha: str, arguments: tuple[object, ...]) -> bytes:
+    """Encode an EVALSHA with strings and integers for `send_packed_command`, with far fewer calls than redis-py makes."""
     encoding, errors = encoder.encoding, encoder.encoding_errors
-    parts = [str(each).encode(encoding, errors) for each in command]
-    body = b"".join([b"$%d\r\n%b\r\n" % (len(each), each) for each in parts])
-    return b"*%d\r\n%b" % (len(parts), body)
+    parts = [
+        f"${len(text if text.isascii() else text.encode(encoding, errors))}\r\n{text}\r\n"
+        for text in map(str, arguments)
+    ]
+    head = f"*{4 + len(parts)}\r\n$7\r\nEVALSHA\r\n$40\r\n{sha}\r\n{_PACKED_KEYS}"
+    return (head + "".join(parts)).encode(encoding, errors)
 
 
 def unreachable_error(shown: str, error: Exception) -> NotSent:

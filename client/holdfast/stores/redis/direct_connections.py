@@ -24,7 +24,11 @@ from holdfast.runtime.functions import package_of
 from holdfast.runtime.logs import log
 from holdfast.runtime.signals import is_from_signal_handler
 from holdfast.stores.connection.transport import NotSent
-from holdfast.stores.redis.connections import classify_script_error, default_settings, pack_command
+from holdfast.stores.redis.connections import (
+    classify_script_error,
+    default_settings,
+    pack_script_call,
+)
 
 if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
@@ -73,8 +77,8 @@ class DirectConnections:
     def _refuse_reconnect(self, _: object) -> None:
         raise ConnectionError(INHERITED_MESSAGE)
 
-    def execute(self, command: tuple[object, ...], seconds: float) -> str | Exception:
-        """Send `command`, and return its response or the error. The error is `NotSent` if the command had no effect."""
+    def execute(self, sha: str, arguments: tuple[object, ...], seconds: float) -> str | Exception:
+        """Run the script `sha`, and return its response or the error. The error is `NotSent` if the script had no effect."""
         idle, now, is_sent, response = self._idle, self._now(), False, None
         try:
             connection, used_at = idle.pop()
@@ -85,7 +89,8 @@ class DirectConnections:
             if now > used_at + IDLE_SECONDS_MAX or connection.can_read():
                 return NotSent("the connection is stale")
             is_sent = True
-            connection.send_packed_command([pack_command(connection.encoder, command)], False)
+            command = pack_script_call(connection.encoder, sha, arguments)
+            connection.send_packed_command([command], False)
             response = connection.read_response()
         except (RedisError, OSError) as error:
             _raise_if_from_signal_handler(error)
