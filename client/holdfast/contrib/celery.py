@@ -253,12 +253,14 @@ class _LockingTask(_Task):
     ) -> Any:
         """Retry like `Task.retry`. If the cause is a `LockLost` whose rows were committed, raise it instead of repeating them.
 
-        With `retry_backoff`, the task waits at least a second, so that its state RETRY is stored before the next run's outcome.
+        If the task has the attribute `retry_backoff`, a delay of 0 becomes a second. The state RETRY could otherwise be stored
+        after the next run's outcome.
         """
         cause: Any = sys.exception() if exc is None else exc
         if _is_loss_after_commit(cause):
             raise cause
-        if options.get("countdown") == 0 and getattr(self, "retry_backoff", False):
+        is_immediate = options.get("countdown") == 0 and not options.get("eta")
+        if is_immediate and getattr(self, "retry_backoff", False):
             options["countdown"] = RETRY_SECONDS_MIN
         return super().retry(args, kwargs, exc, *more, **options)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from unittest.mock import Mock
 
@@ -92,6 +93,14 @@ def test_automatic_retry_is_never_immediate_and_keeps_its_jitter(
         monkeypatch.setattr("random.randrange", Mock(return_value=jitter))
         assert payments.deliver() is Retry
     assert [each["countdown"] for each in payments.published] == [1, 5]
+
+
+def test_retry_at_a_given_time_gets_no_countdown_that_would_override_it(payments: Payments) -> None:
+    later = datetime(2100, 1, 1, tzinfo=UTC)
+    payments.define(LockedTask, retry_backoff=True)
+    payments.body.side_effect = lambda task: task.retry(eta=later, countdown=0)
+    assert payments.deliver() is Retry
+    assert [(each["eta"], each["countdown"]) for each in payments.published] == [(later, 0)]
 
 
 def test_task_without_a_backoff_may_ask_for_an_immediate_retry(payments: Payments) -> None:

@@ -4,7 +4,7 @@ Begin with `store.py`, which runs the transactions of `calls/` on worker threads
 reach a database's own code only through `Dialect`.
 
 A line of this table imports only the lines below it, and the names in one line do not import each other. That also holds inside
-functions and under `TYPE_CHECKING`. `lint-imports` and tests/client/test_import_cycles.py check it.
+functions and under `TYPE_CHECKING`. `lint-imports` checks it.
 
 | part | what belongs there |
 | --- | --- |
