@@ -162,8 +162,12 @@ def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
 
 
 @pytest.mark.parametrize("is_granted_first", [True, False])
-def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch, is_granted_first):
-    run_blocking, cancel = CallBatcher.run_blocking, acquires.cancel_acquire
+def test_interrupted_acquire_strands_no_lock_and_loses_no_other(
+    hf, url, monkeypatch, is_granted_first
+):
+    has_batches = not url.startswith(("mysql", "mariadb"))
+    runner = CallBatcher if has_batches else DaemonThreadPool
+    run_blocking, cancel = runner.run_blocking, acquires.cancel_acquire
     is_cancelled, late = threading.Event(), []
 
     def interrupt(self, work, seconds):
@@ -181,7 +185,7 @@ def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch,
     with hf.lock("other") as other:
         with monkeypatch.context() as patch:
             patch.setattr(PostgresLocks, "is_decided_by_server", False)
-            patch.setattr(CallBatcher, "run_blocking", interrupt)
+            patch.setattr(runner, "run_blocking", interrupt)
             patch.setattr(acquires, "cancel_acquire", cancel_and_tell)
             with pytest.raises(KeyboardInterrupt), hf.lock("k"):
                 pass
