@@ -73,7 +73,7 @@ _ACCESS_CODES: Final = {
     "NOPERM": Code.FORBIDDEN,
 }
 _PACKED_KEYS: Final = f"$1\r\n1\r\n${len(PREFIX)}\r\n{PREFIX}\r\n"
-"""The number of keys that each script declares, and that one key."""
+"""The arguments `1` and `PREFIX` of EVALSHA, in Redis's wire format. Every script declares the prefix as its only key."""
 _ACL_HINT: Final = f"; the ACL must allow ~{PREFIX}* and the commands in docs/operations/redis.md"
 _CODE: Final = re.compile(rf"\b({'|'.join((*REJECTION_CAUSES, *_ACCESS_CODES))})\b")
 _PERMISSION_ERROR: Final = re.compile(r"\bACL\b|NOPERM|user executing the script")

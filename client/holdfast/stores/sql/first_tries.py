@@ -83,8 +83,8 @@ class FirstTries:
         return self.acquire(connection, call)
 
     def _suits_batch(self, call: BatchCall) -> bool:
-        is_contended = not isinstance(call, Release) and call.keys == self._contended_keys
-        return not is_contended and self._fast_path.can_batch(call)
+        is_fast = isinstance(call, Release) or self._suits_fast_path(call)
+        return is_fast and self._fast_path.can_batch(call)
 
     # -- on the event loop
 

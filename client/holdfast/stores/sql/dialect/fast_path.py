@@ -57,7 +57,7 @@ class UncontendedLocks:
         return False
 
     def can_batch(self, call: BatchCall) -> bool:
-        """Return whether `decide_batch` knows this call. It knows no acquire that `can_acquire` declines."""
+        """Return whether `decide_batch` knows this call."""
         return False
 
     def decide_batch(
