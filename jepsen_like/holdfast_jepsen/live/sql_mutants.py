@@ -10,9 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from types import ModuleType
 
+    from sqlalchemy import Connection, Row
+
     from holdfast.stores.base import StoreAcquireRequest
+    from holdfast.stores.sql.rows.groups import Group
 
 
 def grant_extra_permit() -> None:
@@ -28,8 +32,25 @@ def grant_extra_permit() -> None:
 
 
 def keep_group_deadline() -> None:
-    """Leave a group's deadline as its first member has set it, so that a writer which sees no members enters beside them."""
-    mock.patch("holdfast.stores.sql.rows.groups.raise_deadlines").start()
+    """Leave a group's deadline as its first member has set it, and let the group end then, while its members rely on it.
+
+    The first half alone would be harmless here, because a client that sees the members goes by their leases.
+    """
+    from holdfast.stores.sql.calls.session_calls import read_session
+    from holdfast.stores.sql.rows import groups
+
+    read_groups = groups.read_groups
+
+    def is_overdue(connection: Connection, group: Group) -> bool:
+        session = read_session(connection, group.id)
+        return session is None or session.deadline_ms <= session.now
+
+    def hide_overdue_groups(connection: Connection, rows: Iterable[Row[Any]]) -> dict[str, Group]:
+        found = read_groups(connection, rows)
+        return {key: group for key, group in found.items() if not is_overdue(connection, group)}
+
+    mock.patch.object(groups, "raise_deadlines").start()
+    mock.patch.object(groups, "read_groups", hide_overdue_groups).start()
 
 
 def overlook_holder() -> None:
