@@ -36,10 +36,13 @@ def draw_short_plan(store):
 
 
 def run_until_conclusive(chosen, directory, **options):
-    """Run the plans at once, and return their results. Repeat those with the verdict `unknown`, which a busy machine can cause."""
+    """Run the plans, and return their results. Repeat those with the verdict `unknown`, which a busy machine can cause.
+
+    One plan runs at a time, because the servers and workers of three starve each other on two cores.
+    """
     results = {}
     for _ in range(TRIES):
-        finished = asyncio.run(run_plans(chosen, directory, jobs=len(chosen), **options))
+        finished = asyncio.run(run_plans(chosen, directory, jobs=1, **options))
         results |= {each.plan: each for each in finished}
         if not (chosen := [each.plan for each in finished if each.verdict == "unknown"]):
             break
