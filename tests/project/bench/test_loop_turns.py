@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import runpy
 from pathlib import Path
 
@@ -22,8 +21,6 @@ async def test_largest_requests_block_event_loop_for_less_than_heartbeat_interva
     The test measures CPU time. Other load on the machine can still add to that, for example through shared caches, but never
     reduces it. So the shortest of several measurements counts.
     """
-    gc.collect()
-    gc.freeze()  # a full collection would also visit the objects of all earlier tests
     measurements = [await MEASURE(30_000) for _ in range(MEASUREMENTS)]
     for name in measurements[0]:
         statuses, turns_ms = zip(*(each[name] for each in measurements), strict=True)
