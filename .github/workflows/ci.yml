@@ -24,7 +24,7 @@ jobs:
 
   all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 330
     # The tests run as root in Debian, because they create network namespaces and need Debian's Chromium and PostgreSQL.
     container:
       image: python:3.14-bookworm
