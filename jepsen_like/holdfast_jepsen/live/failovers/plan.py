@@ -163,10 +163,11 @@ def _list_lone_holders() -> Iterator[Job]:
     """Yield attempts of which the replica lacks the result, nothing, the grant, and every step."""
     for _ in range(WARM_UP_CALLS):
         yield Job(LONE, "reader", ("lone/warm-up",), "start", "released", HOLDER_WAIT_SECONDS)
-    yield Job(LONE, "payment", ("lone/finishes",), "start", "lost", HOLDER_WAIT_SECONDS)
+    yield Job(LONE, "payment", ("lone/finishes",), "start", "lagging", HOLDER_WAIT_SECONDS)
     yield Job(LONE, "once", ("lone/leaves",), "held", "failover-1", HOLDER_WAIT_SECONDS)
     yield Job(LONE, "payment", ("lone/stays",), "lagging", "released", HOLDER_WAIT_SECONDS)
     # An idle client has no connection to lend, so only a mark that follows its grant at once takes the path.
+    # No other job of this worker may begin or end at the same stage, because calls that overlap leave the path too.
     yield Job(LONE, "payment", ("lone/brief",), "lost", "lost", HOLDER_WAIT_SECONDS)
 
 
