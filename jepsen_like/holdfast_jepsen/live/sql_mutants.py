@@ -32,9 +32,9 @@ def grant_extra_permit() -> None:
 
 
 def keep_group_deadline() -> None:
-    """Leave a group's deadline as its first member has set it, and let the group end then, while its members rely on it.
+    """Make a shared lock expire at the first deadline of its first holder, although its holders keep renewing their leases.
 
-    The first half alone would be harmless here, because a client that sees the members goes by their leases.
+    Clients go by the leases of a group's members, and not by its deadline. So the bug also hides the members of an overdue group.
     """
     from holdfast.stores.sql.calls.session_calls import read_session
     from holdfast.stores.sql.rows import groups

@@ -57,7 +57,7 @@ class UncontendedLocks:
         return False
 
     def can_batch(self, call: BatchCall) -> bool:
-        """Return whether `decide_batch` knows this call."""
+        """Return whether `decide_batch` can decide this acquire or release together with other calls."""
         return False
 
     def decide_batch(
